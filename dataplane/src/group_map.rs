@@ -8,11 +8,13 @@ use xsan_protocol::ids::GroupId;
 
 /// Groups with consecutive ids share an array. A pool of the usual size needs one.
 const CHUNK_GROUPS: u32 = 256;
+const WORDS: usize = CHUNK_GROUPS as usize / 64;
 
 #[derive(Debug)]
 struct Chunk<V> {
     number: u32,
-    count: usize,
+    /// A bit for each entry. A shard has few groups of each array of a large pool.
+    present: [u64; WORDS],
     entries: Box<[Option<(GroupId, V)>]>,
 }
 
@@ -32,6 +34,17 @@ impl<V> Default for GroupMap<V> {
 
 const fn place(id: GroupId) -> usize {
     (id.0 % CHUNK_GROUPS) as usize
+}
+
+/// Returns the items whose bits are set, without visiting the others.
+fn select<T>(mut all: impl Iterator<Item = T>, mut present: [u64; WORDS]) -> impl Iterator<Item = T> {
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        let (index, word) = present.iter_mut().enumerate().skip(next / 64).find(|(_, word)| **word != 0)?;
+        let place = index * 64 + word.trailing_zeros() as usize;
+        *word &= *word - 1;
+        all.nth(place - std::mem::replace(&mut next, place + 1))
+    })
 }
 
 impl<V> GroupMap<V> {
@@ -64,12 +77,12 @@ impl<V> GroupMap<V> {
     pub fn get_or_insert_with(&mut self, id: GroupId, create: impl FnOnce() -> V) -> &mut V {
         let index = self.find(id).unwrap_or_else(|index| {
             let entries = (0..CHUNK_GROUPS).map(|_| None).collect();
-            self.chunks.insert(index, Chunk { number: id.0 / CHUNK_GROUPS, count: 0, entries });
+            self.chunks.insert(index, Chunk { number: id.0 / CHUNK_GROUPS, present: [0; WORDS], entries });
             index
         });
         let chunk = &mut self.chunks[index];
         let (_, value) = chunk.entries[place(id)].get_or_insert_with(|| {
-            chunk.count += 1;
+            chunk.present[place(id) / 64] |= 1 << (place(id) % 64);
             self.count += 1;
             (id, create())
         });
@@ -87,9 +100,9 @@ impl<V> GroupMap<V> {
         let index = self.find(*id).ok()?;
         let chunk = &mut self.chunks[index];
         let (_, value) = chunk.entries[place(*id)].take()?;
-        chunk.count -= 1;
+        chunk.present[place(*id) / 64] &= !(1 << (place(*id) % 64));
         self.count -= 1;
-        if chunk.count == 0 {
+        if chunk.present == [0; WORDS] {
             self.chunks.remove(index);
         }
         Some(value)
@@ -103,7 +116,10 @@ impl<V> GroupMap<V> {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&GroupId, &V)> {
-        self.chunks.iter().flat_map(|chunk| chunk.entries.iter().flatten()).map(|(id, value)| (id, value))
+        self.chunks
+            .iter()
+            .flat_map(|chunk| select(chunk.entries.iter(), chunk.present).flatten())
+            .map(|(id, value)| (id, value))
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &GroupId> {
@@ -115,7 +131,10 @@ impl<V> GroupMap<V> {
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.chunks.iter_mut().flat_map(|chunk| chunk.entries.iter_mut().flatten()).map(|(_, value)| value)
+        self.chunks
+            .iter_mut()
+            .flat_map(|chunk| select(chunk.entries.iter_mut(), chunk.present).flatten())
+            .map(|(_, value)| value)
     }
 }
 
@@ -184,7 +203,7 @@ mod tests {
             }
             assert_eq!((map.get(&id), map.len()), (model.get(&id), model.len()));
             assert!(map.iter().eq(model.iter()));
-            assert!(map.chunks.iter().all(|chunk| chunk.count > 0));
+            assert!(map.chunks.iter().all(|chunk| chunk.present != [0; WORDS]));
         }
     }
 }

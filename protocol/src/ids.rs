@@ -150,6 +150,8 @@ impl fmt::Display for GroupId {
 /// For fragments, bits 0 to 7 are those of the index, and bits 8 to 10 the position.
 /// The higher bits of the index are added to the pool.
 impl GroupId {
+    /// Stands for all groups in `Volume::lost_groups`. No pool has the id 0.
+    pub const ALL: Self = Self(0);
     /// The ids of pools that the fragments of the largest pool need.
     pub const POOL_IDS: u16 = GROUPS_PER_POOL_MAX >> 8;
     /// Indexes from `HIGH_INDEX` on are numbered from `HIGH_NUMBER`.

@@ -244,7 +244,7 @@ pub struct Volume {
     /// Gateways refuse its lost blocks: see `ClusterMap::refuses_block`. It neither grows nor moves.
     pub has_lost_blocks: bool,
     /// The groups that have lost data of its lineage, in order, until an operator accepts that.
-    /// Empty below feature level `GUARDS`.
+    /// Empty below feature level `GUARDS`. It may have `GroupId::ALL`, which `ClusterMap::lost_groups` expands.
     pub lost_groups: Vec<GroupId>,
     /// The first map with its present `attached_nodes`, `is_claimed` and `lineage`.
     /// `None` below feature level `GUARDS`, and until one of them changes.
@@ -504,6 +504,14 @@ impl ClusterMap {
     /// Whether the pool existed, and was removed with all its groups.
     pub fn has_removed(&self, pool: PoolId) -> bool {
         pool < self.pool_end && !self.pools.contains_key(&pool)
+    }
+
+    /// Every group in order, with its pool.
+    pub fn groups_with_pools(&self) -> impl Iterator<Item = (&Pool, &Group)> {
+        self.pools.values().flat_map(|pool| {
+            let groups = self.groups.range(GroupId::new(pool.id, 0)..).take(pool.group_count.into());
+            groups.map(move |(_, group)| (pool, group))
+        })
     }
 
     /// Removes a pool with its groups. Returns these.

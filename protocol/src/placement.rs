@@ -8,7 +8,8 @@
 //! - No node holds more than its share of the replicas plus `LOAD_SLACK_PERCENT`.
 //!   Exception: capacities and failure domains leave no other choice.
 //! - A node that joins or leaves moves little more than its own share.
-//!   Exception: a pool with more than `GROUPS_PER_POOL` groups, which `even` places once.
+//!
+//! `even` places large pools, which only the planner changes afterwards.
 //!
 //! Source for the nodes: Mirrokni et al., "Consistent Hashing with Bounded Loads", SODA 2018.
 //! Source for the stores of a node: Schindelhauer and Schomaker, weighted rendezvous hashing, 2005.
@@ -21,11 +22,10 @@ use crate::checksum::crc64;
 use crate::error::Code;
 use crate::feature::FeatureLevel;
 use crate::ids::{GroupId, NodeId, StoreId};
-use crate::limits::GROUPS_PER_POOL;
 use crate::map::Pool;
 use crate::policy::Spread;
 
-pub use even::{deal, largest_share_ppm};
+pub use even::{deal, largest_share_ppm, place_evenly};
 
 /// Marks a node without a configured failure domain.
 /// The first node of a cluster stores this name. Nodes that join store an empty name.
@@ -112,7 +112,11 @@ pub fn place(
     level: FeatureLevel,
 ) -> Result<Vec<Placement>, PlacementError> {
     let nodes = usable(pool, candidates, level);
-    let replicas = pool.replica_count;
+    check_enough(&nodes, pool.replica_count)?;
+    Ok(place_on(pool, &nodes, usize::from(pool.replica_count)))
+}
+
+fn check_enough(nodes: &[Usable<'_>], replicas: u8) -> Result<(), PlacementError> {
     if nodes.len() < usize::from(replicas) {
         return Err(PlacementError::TooFewNodes { nodes: nodes.len(), replicas });
     }
@@ -120,7 +124,7 @@ pub fn place(
     if domains < usize::from(replicas) {
         return Err(PlacementError::TooFewDomains { domains, replicas });
     }
-    Ok(place_on(pool, &nodes, usize::from(replicas)))
+    Ok(())
 }
 
 /// Places every group of `pool` with its first replica on `home`, and the others like [`place`].
@@ -186,9 +190,6 @@ fn usable<'a>(pool: &Pool, candidates: &'a [Candidate], level: FeatureLevel) -> 
 fn place_on(pool: &Pool, nodes: &[Usable<'_>], replica_count: usize) -> Vec<Placement> {
     if replica_count == 0 {
         return pool.groups().map(|group| Placement { group, replicas: Vec::new() }).collect();
-    }
-    if pool.group_count > GROUPS_PER_POOL {
-        return even::place(pool, nodes, replica_count);
     }
     let ring = Ring::new(nodes);
     let total = u64::from(pool.group_count) * replica_count as u64;

@@ -75,7 +75,7 @@ pub fn many(count: usize, time: Duration) -> Result<()> {
 
 /// The pool grows to the most groups, and then the leader is killed.
 pub fn growth() -> Result<()> {
-    let mut cluster = Cluster::start_with(GROWTH_NODES, NodeOptions::many_stores(GROWTH_STORES))?;
+    let mut cluster = Cluster::start_with(GROWTH_NODES, NodeOptions::many_stores::<GROWTH_STORES>())?;
     // A volume this small does not make a new pool large.
     cluster.create_volume(VOLUME, "4MiB", 3)?;
     cluster.control().resize(VOLUME, 1 << 30)?;
@@ -104,7 +104,6 @@ pub fn growth() -> Result<()> {
     phase("while the pool grows", &cluster, &|cluster| {
         cluster.wait_group_count(GROUPS_PER_POOL_MAX.into(), GROWTH_DEADLINE)
     })?;
-    phase("until it is at rest", &cluster, &|cluster| cluster.wait_at_rest().map(drop))?;
     phase("with 16,384 groups", &cluster, &observe)?;
     cluster.kill_node(leader)?;
     phase("after the leader was killed", &cluster, &observe)?;

@@ -56,8 +56,10 @@ pub async fn accept(
             lineages.into_iter().flat_map(|lineage| state.volumes_of(lineage)).collect()
         }
     };
-    let lost = volumes.iter().flat_map(|volume| &volume.lost_groups).copied();
-    let groups = BTreeSet::from_iter(lost.filter(|group| dry_run || agreed.contains(&group.0)));
+    let recorded = volumes.iter().filter(|volume| !volume.lost_groups.is_empty());
+    let lost = BTreeSet::from_iter(recorded.flat_map(|volume| map.lost_groups(volume)));
+    let agreed_groups = BTreeSet::from_iter(agreed.iter().copied().map(GroupId));
+    let groups = if dry_run { lost.clone() } else { &lost & &agreed_groups };
     let mut reply =
         proto::AcceptLossReply { groups: groups.iter().map(|group| group.0).collect(), ..Default::default() };
     if let Some(id) = id {
@@ -72,9 +74,10 @@ pub async fn accept(
         }
         return Ok(reply);
     }
+    let all = Some(GroupId::ALL.0).filter(|_| groups == lost);
     let accept = AcceptLoss {
         volumes: volumes.iter().map(|volume| volume.id.0).collect(),
-        groups: reply.groups.clone(),
+        groups: reply.groups.iter().copied().chain(all).collect(),
     };
     context.handle.propose_and_apply(Command::AcceptLoss(accept)).await?;
     let is_own = |pages: &proto::LostPages| volumes.iter().any(|volume| volume.lineage.0 == pages.lineage);

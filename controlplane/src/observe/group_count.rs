@@ -34,7 +34,7 @@ pub fn findings(survey: &Survey) -> Vec<(String, String, &'static str)> {
                 "; it waits until all its stores are below the fill limit".to_owned(),
                 "wait for the balance, add devices, or delete data",
             ),
-            None if !lineages.iter().any(|lineage| state.may_move(*lineage)) => (
+            None if change.movable(state).next().is_none() => (
                 "; they have lost data, or are being truncated".to_owned(),
                 "follow the findings about these volumes, or wait until xsan-cli task list is empty",
             ),

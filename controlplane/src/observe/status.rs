@@ -7,7 +7,7 @@ use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_core::timing::LEASE;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::{Check, fill_check};
-use xsan_protocol::ids::{PoolId, StoreId, VolumeId};
+use xsan_protocol::ids::{GroupId, PoolId, StoreId, VolumeId};
 use xsan_protocol::map::{Group, Node, Pool, Volume};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
@@ -167,8 +167,11 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         if survey.state.tasks().writing(known.id).is_some_and(|task| task.is_incomplete) {
             return VolumeState::Incomplete;
         }
-        let pool = &survey.state.map().pools[&known.pool];
-        if !inactive.is_empty() && pool.groups().any(|group| inactive.contains(&group)) {
+        if inactive
+            .range(GroupId::new(known.pool, 0)..)
+            .next()
+            .is_some_and(|group| group.pool() == known.pool)
+        {
             let own = survey.state.map().groups_with_blocks(known);
             if own.is_none_or(|own| !own.is_disjoint(&inactive)) {
                 return VolumeState::Inactive;

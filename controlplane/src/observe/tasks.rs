@@ -198,3 +198,36 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
         });
     of_command.chain(moves).chain(truncations).chain(removals).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use xsan_control_core::state::command::Command;
+    use xsan_protocol::proto::PolicyChange;
+
+    use super::super::sample;
+    use super::*;
+
+    #[test]
+    fn a_move_is_stalled_only_if_the_moves_before_it_are() {
+        let mut state = sample::state(3, 2);
+        state.apply(&Command::CreateVolume(sample::new_volume("second", 2).into()));
+        let spread = Some(xsan_protocol::policy::Spread::Nodes.to_message());
+        state.apply(&Command::ChangePolicy(PolicyChange {
+            name: "default".into(),
+            spread,
+            ..Default::default()
+        }));
+        let stalled_after = |still: [bool; 2]| {
+            let progress = Progress::default();
+            progress.measure(&state, &Usage::default());
+            for (work, _) in progress.lock().values_mut().zip(still).filter(|(_, is_still)| *is_still) {
+                (work.left, work.changed) = (0, work.changed - STALLED_AFTER);
+            }
+            progress.measure(&state, &Usage::default());
+            Vec::from_iter(progress.report().iter().map(|work| work.still_ms >= milliseconds(STALLED_AFTER)))
+        };
+        assert_eq!(stalled_after([false, true]), [false, false]);
+        assert_eq!(stalled_after([true, false]), [true, false]);
+        assert_eq!(stalled_after([true, true]), [true, true]);
+    }
+}

@@ -34,7 +34,7 @@ use super::pipeline::{self, Progress};
 use super::standing::Switches;
 use super::{Snapshot, SnapshotMeta, TypeConfig, Vote};
 
-/// Largest command. A change of `leader::CHANGES_MAX` groups with five replicas needs less than half of it.
+/// Largest command. A change of `leader::CHANGES_MAX` groups fits into it.
 pub const COMMAND_BYTES_MAX: usize = 1024 * 1024;
 /// Largest batch of entries in one message. A single larger entry is sent alone.
 /// In JSON the entries take a little more than twice this size.

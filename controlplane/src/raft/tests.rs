@@ -13,12 +13,15 @@ use openraft::{
     StorageError, StorageHelper,
 };
 
+use xsan_control_core::leader::CHANGES_MAX;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{NewNode, Reply};
+use xsan_control_core::state::command::{GroupChange, NewNode, Reply};
 use xsan_control_core::timing::RaftTiming;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{ClusterId, NodeId};
+use xsan_protocol::ids::{BootId, ClusterId, Epoch, GroupId, Incarnation, NodeId, StoreId};
+use xsan_protocol::limits::REPLICAS_MAX;
+use xsan_protocol::map::Member;
 use xsan_protocol::proto;
 
 use super::channels::Channels;
@@ -419,4 +422,26 @@ fn a_log_of_an_unknown_feature_level_is_refused() {
     let sealed = encoding::seal_with_level(&proto::NodeRecord::default(), FeatureLevel::from_message(200));
     let refused = encoding::unseal_with_level::<proto::NodeRecord>(&sealed).map(drop);
     assert_eq!(refused.map_err(|error| error.code()), Err(Code::ReleaseTooOld));
+}
+
+#[test]
+fn the_largest_change_of_groups_fits_into_a_command() {
+    let member = Member {
+        node: NodeId(1000),
+        store: StoreId(u64::MAX),
+        incarnation: Incarnation(u64::MAX),
+        boot_id: BootId(u64::MAX),
+        learner: true,
+        damaged: true,
+    };
+    let members = vec![member; REPLICAS_MAX + 2];
+    let change = GroupChange {
+        group: GroupId(u32::MAX),
+        expected: Epoch(u32::MAX),
+        primary: Some(member.node),
+        members,
+        settle: true,
+    };
+    let command = Command::ReconfigureGroups(std::iter::repeat_n(change, CHANGES_MAX).collect());
+    assert!(command.encoded_len() <= COMMAND_BYTES_MAX, "{}", command.encoded_len());
 }

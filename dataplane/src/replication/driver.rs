@@ -176,9 +176,10 @@ impl Driver {
         self.replication.flushed_groups(pool, &self.stores, now_ns)
     }
 
-    /// The groups of a pool of which this shard has a replica.
-    pub fn held_groups(&self, pool: PoolId) -> Vec<GroupId> {
-        self.replication.groups.keys().copied().filter(|id| id.pool() == pool).collect()
+    /// The groups of a pool that this shard leads.
+    pub fn led_groups(&self, pool: PoolId) -> Vec<GroupId> {
+        let led = self.replication.groups.iter().filter(|(_, group)| matches!(group, Group::Primary(_)));
+        led.map(|(id, _)| *id).filter(|id| id.pool() == pool).collect()
     }
 
     /// Asks for the space of all volumes and snapshots. `count_usage` returns the answer.

@@ -373,11 +373,11 @@ impl Shard {
     /// Groups without unflushed entries need no request of their own.
     fn start_flush(&mut self, origin: FlushOrigin, number: u64, pool: PoolId) {
         let flushed = self.driver.flushed_groups(pool, self.now_ns);
-        let held = self.driver.held_groups(pool);
+        let led = self.driver.led_groups(pool);
         let (client, handle) = (self.client.clone(), self.handle.clone());
         let own = (self.identity.node, self.identity.shard);
         spawn(async move {
-            let groups = client.flush_own(held, own, flushed).await;
+            let groups = client.flush_own(led, own, flushed).await;
             handle.push(Event::Flushed { origin, number, groups });
         });
     }

@@ -6,7 +6,7 @@
 //! Earlier maps may have had other writers, and an earlier process has not passed its knowledge on.
 //!
 //! A write only sets a bit. A flush moves the bits to a list, where they stay until a flush has succeeded.
-//! Groups are known by their index, so the two pools of a move share them.
+//! Groups are known by their index, so the two pools of a move share them. A block that moves is stable on arrival.
 //!
 //! A group whose members all lose power may lose such writes. `writers` knows whose flushes must then fail.
 //!
@@ -69,12 +69,11 @@ pub struct Cover {
     all: Option<MapVersion>,
 }
 
-/// The map since which only this node can write to the volume, and to one pool. The node also needs its lease.
+/// The map since which only this node can write to the volume. The node also needs its lease.
 pub fn sole_writer_since(map: &ClusterMap, volume: &Volume, node: NodeId) -> Option<MapVersion> {
     let is_sole = map.feature_level >= FeatureLevel::DIRTY_FLUSHES
         && volume.attached_nodes == [node]
-        && (!volume.is_claimed || Mutation::ClaimUnnoticed.is_on())
-        && map.moves.get(&volume.lineage).is_none();
+        && (!volume.is_claimed || Mutation::ClaimUnnoticed.is_on());
     let since = volume.writers_since.unwrap_or(map.version);
     is_sole.then_some(if Mutation::EarlierWritersUnnoticed.is_on() { MapVersion(1) } else { since })
 }

@@ -55,6 +55,9 @@ impl ClusterMap {
 
     /// The groups that have lost data of a volume, without those whose loss an operator has accepted.
     pub fn lost_groups(&self, volume: &Volume) -> BTreeSet<GroupId> {
+        if volume.lost_groups.first() == Some(&GroupId::ALL) {
+            return self.pools_with_data(volume).flat_map(|(pool, _)| pool.groups()).collect();
+        }
         if self.feature_level >= FeatureLevel::GUARDS {
             return volume.lost_groups.iter().copied().collect();
         }
@@ -77,6 +80,7 @@ impl ClusterMap {
             return self.was_emptied(volume, index, may_have_moved);
         }
         let mut places = self.pools_with_data(volume).take(1 + usize::from(may_have_moved));
-        places.any(|(pool, lineage)| volume.lost_groups.contains(&pool.group_of(lineage, index)))
+        let is_lost = |group| volume.lost_groups.binary_search(&group).is_ok();
+        is_lost(GroupId::ALL) || places.any(|(pool, lineage)| is_lost(pool.group_of(lineage, index)))
     }
 }

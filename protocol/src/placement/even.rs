@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::{Candidate, Placement, Replica, Usable, hash, usable};
+use super::{Candidate, Placement, PlacementError, Replica, Usable, check_enough, hash, usable};
 use crate::feature::FeatureLevel;
 use crate::ids::StoreId;
 use crate::map::Pool;
@@ -80,8 +80,13 @@ fn deal_to(pool: &Pool, domains: &[Vec<(Replica, u64)>], width: usize) -> Vec<Ve
 }
 
 /// Places the replicas. Each group is led by the store that leads the fewest so far, for its capacity.
-pub(super) fn place(pool: &Pool, nodes: &[Usable<'_>], replica_count: usize) -> Vec<Placement> {
-    let domains = domains(nodes);
+///
+/// # Errors
+/// 108 `TooFewNodes`: there are fewer nodes with a store, or fewer failure domains, than replicas.
+pub fn place_evenly(pool: &Pool, candidates: &[Candidate]) -> Result<Vec<Placement>, PlacementError> {
+    let nodes = usable(pool, candidates, FeatureLevel::GROUP_COUNTS);
+    check_enough(&nodes, pool.replica_count)?;
+    let domains = domains(&nodes);
     let all = domains.iter().flatten();
     let mut led = BTreeMap::from_iter(all.map(|(one, mib)| ((one.node, one.store), (0u64, *mib))));
     let with_primary = |(group, mut replicas): (_, Vec<Replica>)| {
@@ -94,7 +99,7 @@ pub(super) fn place(pool: &Pool, nodes: &[Usable<'_>], replica_count: usize) -> 
         led.entry((replicas[0].node, replicas[0].store)).and_modify(|(count, _)| *count += 1);
         Placement { group, replicas }
     };
-    pool.groups().zip(deal_to(pool, &domains, replica_count)).map(with_primary).collect()
+    Ok(pool.groups().zip(deal_to(pool, &domains, pool.replica_count.into())).map(with_primary).collect())
 }
 
 /// The part of all groups that [`deal`] gives to the busiest store, in millionths. `None`: too few domains.
@@ -148,7 +153,7 @@ mod tests {
     #[test]
     fn equal_stores_get_equal_shares_and_many_partners() {
         let candidates = nodes(&[&[4; 8][..]; 16]);
-        let placed = super::super::place(&pool(), &candidates, FeatureLevel::HIGHEST).unwrap();
+        let placed = place_evenly(&pool(), &candidates).unwrap();
         let held = counts(placed.iter().flat_map(|one| &one.replicas));
         assert!(held.len() == 128 && held.values().all(|count| (23..=25).contains(count)), "{held:?}");
         let led = counts(placed.iter().map(|one| &one.replicas[0]));

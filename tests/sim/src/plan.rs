@@ -255,7 +255,7 @@ impl Plan {
         (plan.parts, plan.part_ns) = (plan.parts.min(3), plan.part_ns.max(4 * SECOND));
         (plan.think_ns, plan.fault_interval_ns) =
             (plan.think_ns.max(10 * MS), plan.fault_interval_ns.max(150 * MS));
-        if seed / 3 % 3 == 0 {
+        if (seed / 3).is_multiple_of(3) {
             plan.cool(&mut random);
         }
         plan

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         Some(archive) => released::record(arguments.from, &archive),
         None => {
             let start = |options| Upgrade::start(arguments.from.clone(), options, started);
-            let large = NodeOptions { file_size: "128MiB".to_owned(), ..NodeOptions::many_stores(11) };
+            let large = NodeOptions { stores: 11, ..NodeOptions::small() };
             start(NodeOptions::default()).and_then(Upgrade::run).and_then(|()| start(large)?.grow())
         }
     };

@@ -98,9 +98,17 @@ impl NodeOptions {
         Self { cores: (0..core_count).map(|core| core.to_string()).collect(), ..Self::default() }
     }
 
-    /// One shard, and this many small stores.
-    pub fn many_stores(stores: usize) -> Self {
-        Self { stores, file_size: "64MiB".to_owned(), ..Self::one_shard() }
+    /// One shard, and this many sparse devices of 128 MiB.
+    pub fn many_stores<const COUNT: usize>() -> Self {
+        let configure = |config: &mut Value, data_dir: &Path| {
+            let device = |index| {
+                let path = data_dir.with_extension(format!("disk-{index}"));
+                File::create(&path).and_then(|file| file.set_len(128 << 20)).expect("the directory has room");
+                json!({ "path": path })
+            };
+            config["storage"]["devices"] = (0..COUNT).map(device).collect();
+        };
+        Self { configure, ..Self::one_shard() }
     }
 
     /// Two shards and two stores for every node.

@@ -10,7 +10,7 @@ const COLD_BYTES: usize = 48 << 20;
 
 #[test]
 fn hot_and_cold_volumes_move_to_more_groups_under_load_and_through_a_failure() {
-    let mut cluster = Cluster::start_with(3, NodeOptions::many_stores(11)).unwrap();
+    let mut cluster = Cluster::start_with(3, NodeOptions::many_stores::<11>()).unwrap();
     // Volumes this small do not make a new pool large.
     cluster.run("policy create bulk --erasure 2+1 --replica-count 3 --cold-after 1s").unwrap();
     for (name, policy) in [("hot", "default"), ("cold", "bulk")] {

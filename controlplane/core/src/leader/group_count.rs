@@ -64,6 +64,11 @@ pub fn changes(state: &ClusterState) -> Vec<Change<'_>> {
 }
 
 impl Change<'_> {
+    /// The lineages whose move can begin.
+    pub fn movable(&self, state: &ClusterState) -> impl Iterator<Item = Lineage> {
+        self.lineages.iter().copied().filter(|lineage| state.may_move(*lineage))
+    }
+
     /// `usage` has the stores of the nodes that serve.
     pub fn obstacle(&self, state: &ClusterState, usage: &Usage) -> Option<Obstacle> {
         let serves = |member: &&Member| usage.stores.contains_key(&(member.node, member.store));
@@ -86,6 +91,8 @@ pub struct GroupCounts {
     needed: BTreeMap<PoolId, (u16, BootTime)>,
     /// When this leader began, or last saw a move that goes back.
     paused_at: Option<BootTime>,
+    /// The lineages that moved at the last check, or were about to.
+    moving: Vec<Lineage>,
     checked: BootTime,
 }
 
@@ -97,39 +104,73 @@ impl GroupCounts {
         }
         self.checked = now;
         let (changes, delay) = (changes(state), state.settings().group_count_delay);
+        self.follow(now, state, &changes);
+        let paused_at = *self.paused_at.get_or_insert(now);
+        if delay.is_zero() || now.since(paused_at) < delay || self.moving.len() > MOVES_MAX / 2 {
+            return None;
+        }
+        self.begin_moves(state, usage, &changes)
+            .or_else(|| self.create_successor(now, state, usage, &changes))
+    }
+
+    /// Brings the timers up to date.
+    fn follow(&mut self, now: BootTime, state: &ClusterState, changes: &[Change<'_>]) {
         let since = |change: &Change<'_>| {
             let same = self.needed.get(&change.pool.id).filter(|(count, _)| *count == change.group_count);
             (change.pool.id, same.copied().unwrap_or((change.group_count, now)))
         };
         self.needed = changes.iter().map(since).collect();
+        let moves = &state.map().moves;
+        // The reversal of a move that was only announced removes it at once.
+        let is_back = |lineage: &Lineage| {
+            !moves.contains_key(lineage) && changes.iter().any(|change| change.lineages.contains(lineage))
+        };
+        let has_returned = self.moving.iter().any(is_back);
         let advances =
-            |lineage: Lineage| state.changes_group_count(lineage) && !state.refuses_lost_blocks(lineage);
-        let moves = Vec::from_iter(state.map().moves.iter().filter(|(lineage, _)| advances(**lineage)));
-        if moves.iter().any(|(_, one)| one.is_returning()) {
+            |lineage: &Lineage| state.changes_group_count(*lineage) && !state.refuses_lost_blocks(*lineage);
+        self.moving = moves.keys().copied().filter(advances).collect();
+        if has_returned || self.moving.iter().any(|lineage| moves[lineage].is_returning()) {
             self.paused_at = None;
         }
-        let paused_at = *self.paused_at.get_or_insert(now);
-        if delay.is_zero() || now.since(paused_at) < delay || moves.len() > MOVES_MAX / 2 {
-            return None;
-        }
-        for change in changes.iter().filter(|change| change.successor.is_some()) {
-            let waiting = change.lineages.iter().filter(|lineage| state.may_move(**lineage));
-            let lineages = Vec::from_iter(waiting.map(|lineage| lineage.0).take(MOVES_MAX - moves.len()));
-            if !lineages.is_empty() && change.obstacle(state, usage).is_none() {
-                return Some(Command::MoveToSuccessors(MoveToSuccessors { lineages }));
-            }
-        }
-        let is_due = |change: &&Change<'_>| {
-            let is_replaced =
-                |other: &Change<'_>| other.successor.is_some_and(|new| new.id == change.pool.id);
-            let can_follow =
-                |other: &Change<'_>| other.lineages.iter().any(|lineage| state.may_move(*lineage));
-            change.successor.is_none()
-                && now.since(self.needed[&change.pool.id].1) >= delay
-                && !changes.iter().any(|other| is_replaced(other) && can_follow(other))
+    }
+
+    fn begin_moves(
+        &mut self,
+        state: &ClusterState,
+        usage: &Usage,
+        changes: &[Change<'_>],
+    ) -> Option<Command> {
+        let is_ready = |change: &&Change<'_>| {
+            change.successor.is_some()
+                && change.movable(state).next().is_some()
                 && change.obstacle(state, usage).is_none()
         };
-        let change = changes.iter().filter(|_| moves.is_empty()).find(is_due)?;
+        let batch =
+            Vec::from_iter(changes.iter().find(is_ready)?.movable(state).take(MOVES_MAX - self.moving.len()));
+        self.moving.extend(&batch);
+        Some(Command::MoveToSuccessors(MoveToSuccessors {
+            lineages: batch.iter().map(|lineage| lineage.0).collect(),
+        }))
+    }
+
+    fn create_successor(
+        &mut self,
+        now: BootTime,
+        state: &ClusterState,
+        usage: &Usage,
+        changes: &[Change<'_>],
+    ) -> Option<Command> {
+        let is_due = |change: &&Change<'_>| {
+            let awaits_lineages = |older: &Change<'_>| {
+                older.successor.is_some_and(|new| new.id == change.pool.id)
+                    && older.movable(state).next().is_some()
+            };
+            change.successor.is_none()
+                && now.since(self.needed[&change.pool.id].1) >= state.settings().group_count_delay
+                && !changes.iter().any(awaits_lineages)
+                && change.obstacle(state, usage).is_none()
+        };
+        let change = changes.iter().filter(|_| self.moving.is_empty()).find(is_due)?;
         // If the command is refused, the next attempt follows after another delay.
         self.needed.remove(&change.pool.id);
         let command =

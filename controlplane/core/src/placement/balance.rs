@@ -21,7 +21,7 @@ pub(super) const MOVES_MAX: usize = 16;
 /// There are none until every group is healthy, and has been for `BALANCE_AFTER` unless a store is leaving.
 pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
     let map = view.state.map();
-    let groups = || map.pools.values().flat_map(|pool| pool.groups().map(move |id| (pool, &map.groups[&id])));
+    let groups = || map.groups_with_pools();
     let mut moving = 0;
     for (pool, group) in groups() {
         match condition(view, pool, group) {

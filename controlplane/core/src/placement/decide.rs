@@ -46,13 +46,11 @@ pub fn decide(view: &View<'_>, memory: &mut Memory, proposals: &[Proposal]) -> V
         map.groups.get(id).is_some_and(|group| group.epoch == settling.epoch && !group.is_settled())
     });
     let mut changes = Vec::new();
-    for pool in map.pools.values() {
-        for group in pool.groups().map(|id| &map.groups[&id]) {
-            let proposals = by_group.get(&group.id).map_or(&[][..], Vec::as_slice);
-            let Some(change) = next_change(view, memory, pool, group, proposals, &counts) else { continue };
-            counts.moved(group.primary, change.primary);
-            changes.push(change);
-        }
+    for (pool, group) in map.groups_with_pools() {
+        let proposals = by_group.get(&group.id).map_or(&[][..], Vec::as_slice);
+        let Some(change) = next_change(view, memory, pool, group, proposals, &counts) else { continue };
+        counts.moved(group.primary, change.primary);
+        changes.push(change);
     }
     memory.waiting.retain(|group, _| map.groups.contains_key(group));
     memory.refused_demotions.retain(|_, refused| view.now.since(*refused) < SHORT_FOR);
@@ -375,6 +373,9 @@ fn change(
     counts: &PrimaryCounts,
 ) -> Option<GroupChange> {
     let primary = pick_primary(view, group, &members, counts);
+    if members == group.members && primary == group.primary {
+        return None;
+    }
     let mut present = group.members.clone();
     members.sort_by_key(|member| member.node);
     present.sort_by_key(|member| member.node);

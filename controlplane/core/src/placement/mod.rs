@@ -110,9 +110,10 @@ impl Memory {
     /// Whether the plan made at `now` left nothing that becomes due with time.
     ///
     /// That plan must have checked the balance, which happens once a second while all groups are healthy.
+    /// Or it has found a group that is not healthy, which only another input changes.
     pub fn is_settled(&self, now: BootTime) -> bool {
         let is_idle = self.waiting.is_empty() && self.refused_demotions.is_empty();
-        is_idle && self.handed_over.is_empty() && self.balanced_at == now
+        is_idle && self.handed_over.is_empty() && (self.balanced_at == now || self.healthy_since.is_none())
     }
 
     /// Whether a demotion was refused so recently that the group needs every replica it has.

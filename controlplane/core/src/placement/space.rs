@@ -49,6 +49,7 @@ mod primaries;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
+use imbl::ordmap::DiffItem;
 use xsan_protocol::ids::{GroupId, NodeId};
 use xsan_protocol::map::{self, ClusterMap, Pool};
 use xsan_protocol::placement::Replica;
@@ -140,13 +141,18 @@ impl LastInput {
         let is_recent = || {
             new.map.groups.len() > GROUPS_FEW
                 && new.planned_at.since(self.planned_at) < LARGE_INTERVAL
-                && self.map.groups.ptr_eq(&new.map.groups)
+                && self.map.groups.diff(&new.map.groups).all(only_settles)
                 && self.map.nodes.ptr_eq(&new.map.nodes)
                 && self.usage.stores.len() == usage.stores.len()
         };
         (&self.health, &self.out, &self.silent) == (&new.health, &new.out, &new.silent)
             && (is_recent() || self.map.version == new.map.version && self.usage == *usage)
     }
+}
+
+/// Whether a group has changed in no way that a plan depends on.
+fn only_settles(change: DiffItem<'_, '_, GroupId, map::Group>) -> bool {
+    matches!(change, DiffItem::Update { old: (_, old), new: (_, new) } if old.epoch == new.epoch && old.members == new.members)
 }
 
 /// The outcome of the search for a place of a missing replica.

@@ -164,6 +164,11 @@ pub enum StateError {
         describe_volume(name)
     )]
     VolumeMoving { name: String },
+    #[error(
+        "{} is moving to another number of groups; run xsan-cli cluster set group-count-delay off, and wait until xsan-cli task list shows no move",
+        describe_volume(name)
+    )]
+    GroupCountChanging { name: String },
     #[error("volume {name} shares data with {}, so all of them have to move", others.join(", "))]
     DataShared { name: String, others: Vec<String> },
     #[error(
@@ -386,7 +391,7 @@ impl StateError {
             Self::PolicyInUse { .. } | Self::PolicyOfStore { .. } => Code::PolicyInUse,
             Self::MinimumAboveMaximum { .. } => Code::InvalidArgument,
             Self::MinimumsTooHigh { .. } => Code::MinimumTooHigh,
-            Self::VolumeMoving { .. } => Code::VolumeMoving,
+            Self::VolumeMoving { .. } | Self::GroupCountChanging { .. } => Code::VolumeMoving,
             Self::DataShared { .. } | Self::StoreShared { .. } => Code::DataShared,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
@@ -473,6 +478,7 @@ impl StateError {
             | Self::CodeTooWide { object, .. }
             | Self::CodeLacksEncryption { object, .. } => object.clone(),
             Self::VolumeMoving { name }
+            | Self::GroupCountChanging { name }
             | Self::DataShared { name, .. }
             | Self::MinimumsTooHigh { name, .. } => describe_volume(name),
             Self::FieldAlone { object, .. } | Self::FieldInvalid { object, .. } => object.clone(),

@@ -80,9 +80,11 @@ impl ClusterState {
 
     /// Whether a move of the lineage can begin now.
     pub fn may_move(&self, lineage: Lineage) -> bool {
-        let is_whole = |volume: &Volume| !volume.has_lost_blocks && volume.lost_groups.is_empty();
         !self.is_in_move(lineage)
-            && self.volumes_of(lineage).all(|volume| is_whole(volume) && volume.erasing_since.is_none())
+            && self
+                .volumes_of(lineage)
+                .all(|volume| volume.lost_groups.is_empty() && volume.erasing_since.is_none())
+            && !self.refuses_lost_blocks(lineage)
     }
 
     fn is_in_move(&self, lineage: Lineage) -> bool {

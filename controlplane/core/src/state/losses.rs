@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, GroupId, Lineage, PoolId, VolumeId};
+use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{Member, Volume, add_lost_pages};
 use xsan_protocol::objects::{is_internal, volume_label};
 use xsan_protocol::proto::{LostPages, ObjectStore};
@@ -118,8 +119,12 @@ impl ClusterState {
         groups: &BTreeSet<GroupId>,
         touched: &mut Touched,
     ) {
-        let lost = self.groups_of_lineage(lineage, groups);
+        let mut lost = self.groups_of_lineage(lineage, groups);
         let has_record = self.feature_level() >= FeatureLevel::GUARDS;
+        // Each snapshot and clone has the list, so all groups of large pools would not fit into a message.
+        if lost.len() > 2 * usize::from(GROUPS_PER_POOL) && groups.len() == self.map.groups.len() {
+            lost = [GroupId::ALL].into();
+        }
         let ids = self.map.volumes.of_lineage(lineage).map(|volume| volume.id).filter(|_| !lost.is_empty());
         for id in Vec::from_iter(ids) {
             let volume = &mut self.map.volumes[&id];
@@ -159,15 +164,16 @@ impl ClusterState {
         accept: &AcceptLoss,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        let accepted = BTreeSet::from_iter(accept.groups.iter().copied().map(GroupId));
         for id in accept.volumes.iter().copied().map(VolumeId) {
             self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
             let private = self.volumes.entry(id).or_default();
             private.accepted_losses = private.accepted_losses.wrapping_add(1);
             touched.volumes.insert(id);
             for id in Vec::from_iter(self.snapshots_of(id).map(|snapshot| snapshot.id).chain([id])) {
-                if self.map.volumes[&id].lost_groups.iter().any(|group| accept.groups.contains(&group.0)) {
+                if self.map.volumes[&id].lost_groups.iter().any(|group| accepted.contains(group)) {
                     let volume = &mut self.map.volumes[&id];
-                    volume.lost_groups.retain(|group| !accept.groups.contains(&group.0));
+                    volume.lost_groups.retain(|group| !accepted.contains(group));
                     volume.has_lost_blocks &= !volume.lost_groups.is_empty();
                     touched.volumes.insert(id);
                 }

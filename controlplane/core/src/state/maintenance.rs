@@ -68,8 +68,7 @@ impl ClusterState {
 
     /// Every group, with its pool.
     pub fn groups(&self) -> impl Iterator<Item = (&Pool, &Group)> {
-        let map = &self.map;
-        map.pools.values().flat_map(move |pool| pool.groups().map(move |id| (pool, &map.groups[&id])))
+        self.map.groups_with_pools()
     }
 
     /// Whether `node` is a member or keeper of any group, or was a member since its last settled epoch.

@@ -51,7 +51,7 @@ impl ClusterState {
         let is_end = |pool: PoolId| places_alike(&self.map.pools[&pool], wanted);
         let can_reverse = self.feature_level() >= FeatureLevel::MOVE_CONTROL;
         if present.is_some_and(|one| !can_reverse || !is_end(volume.pool) && !is_end(one.pool)) {
-            return Err(StateError::VolumeMoving { name: name() });
+            return Err(self.refusal_while_moving(volume));
         }
         self.next.volume.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?;
         let others = self.volumes_of(volume.lineage).filter(|other| other.id != volume.id);
@@ -78,6 +78,14 @@ impl ClusterState {
         }
         self.begin_move(volume.lineage, pool, touched);
         Ok(())
+    }
+
+    pub(super) fn refusal_while_moving(&self, volume: &Volume) -> StateError {
+        let name = volume.name.clone();
+        match self.changes_group_count(volume.lineage) {
+            true => StateError::GroupCountChanging { name },
+            false => StateError::VolumeMoving { name },
+        }
     }
 
     /// Lets a volume and its clones move to a pool like the one in which `other` is, or will be after its move.

@@ -71,7 +71,7 @@ impl ClusterState {
     fn truncate(&mut self, id: VolumeId, touched: &mut Touched) -> Result<(), StateError> {
         let volume = &self.map.volumes[&id];
         if self.map.moves.contains_key(&volume.lineage) {
-            return Err(StateError::VolumeMoving { name: volume.name.clone() });
+            return Err(self.refusal_while_moving(volume));
         }
         self.map.volumes[&id].erasing_since = Some(self.next_version());
         self.volumes.entry(id).or_default().ends_clean = false;

@@ -242,9 +242,12 @@ impl ClusterState {
     /// Places the groups of a new pool on the devices that it wants. If there are too few, it takes all devices.
     fn place(&self, pool: &Pool) -> Result<Vec<Placement>, PlacementError> {
         let all = self.candidates_of(pool, &BTreeSet::new());
+        let place_on = |candidates: &[Candidate]| match pool.group_count > GROUPS_PER_POOL {
+            true => placement::place_evenly(pool, candidates),
+            false => placement::place(pool, candidates, self.feature_level()),
+        };
         let place = |candidates: &[Candidate]| {
-            placement::place(pool, &self.on_media(candidates, pool.media), self.feature_level())
-                .or_else(|_| placement::place(pool, candidates, self.feature_level()))
+            place_on(&self.on_media(candidates, pool.media)).or_else(|_| place_on(candidates))
         };
         place(&self.not_avoided(&all)).or_else(|_| place(&all))
     }

@@ -31,6 +31,25 @@ fn a_healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn a_pool_that_needs_more_groups_is_reported_with_its_obstacle() {
+    let mut state = sample::large(3);
+    state.apply(&Command::CreateVolume(
+        NewVolume { size_bytes: 1 << 40, ..sample::new_volume("vm", 3) }.into(),
+    ));
+    let message = |state: &ClusterState| {
+        let findings = status::cluster(&survey(state, answers(4, &[1]))).findings;
+        findings
+            .into_iter()
+            .find(|finding| finding.code == "GROUP_COUNT_CHANGE")
+            .map(|finding| finding.message)
+    };
+    assert_eq!(message(&state), None);
+    sample::add_large_node(&mut state, 4, 8);
+    let expected = "the pool with 3 replicas on any devices needs 1024 groups in place of 256; it waits until all its groups have all replicas";
+    assert_eq!(message(&state).as_deref(), Some(expected));
+}
+
+#[test]
 fn an_open_cluster_and_a_weak_authority_are_reported() {
     let codes = |roster| {
         let status = status::cluster(&sample::survey_with(&state(3, 3), roster, answers(3, &[])));

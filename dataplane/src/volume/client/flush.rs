@@ -165,12 +165,12 @@ impl VolumeClient {
         }
     }
 
-    /// Flushes those `held` groups of which this shard is primary, for another shard's flush.
+    /// Flushes the groups that this shard leads, for another shard's flush.
     ///
     /// `flushed` lists the groups that need no flush, in order. Returns the flushed groups.
     pub async fn flush_own(
         &self,
-        held: Vec<GroupId>,
+        led: Vec<GroupId>,
         own: (NodeId, ShardIndex),
         flushed: Vec<GroupId>,
     ) -> Vec<GroupId> {
@@ -179,7 +179,7 @@ impl VolumeClient {
             flushed.binary_search(group).is_err()
                 && map.route(*group).is_some_and(|(node, shard, _)| (node, shard) == own)
         };
-        let pending: Vec<_> = held
+        let pending: Vec<_> = led
             .into_iter()
             .filter(mine)
             .filter_map(|group| {

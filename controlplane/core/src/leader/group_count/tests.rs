@@ -117,3 +117,13 @@ fn a_reversed_move_begins_again_only_after_the_delay() {
     assert_eq!(rig.pass(DELAY * 3 / 4), (2, 0));
     assert_eq!(rig.pass(DELAY / 2), (2, 1));
 }
+
+#[test]
+fn a_move_that_is_reversed_before_it_copies_also_waits_for_the_delay() {
+    let mut rig = Rig::new(1);
+    assert_eq!(rig.pass(DELAY * 2), (2, 1));
+    let lineage = rig.state.map().moves.keys().next().unwrap().0;
+    rig.state.apply(&Command::CancelMove(CancelMove { lineage }));
+    assert_eq!(rig.pass(DELAY * 3 / 4), (2, 0));
+    assert_eq!(rig.pass(DELAY / 2), (2, 1));
+}

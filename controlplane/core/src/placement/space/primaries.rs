@@ -25,7 +25,7 @@ struct Lead {
     replicas: u64,
 }
 
-/// Returns the targets of each group of the layout.
+/// Returns the targets of each group of the layout, which has the groups of the state in their order.
 pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
     let hands_over = |node: NodeId| {
         input.state.is_in_maintenance(node) || input.nodes.get(&node).is_some_and(|view| view.slow)
@@ -43,8 +43,8 @@ pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
     let mut leads: BTreeMap<NodeId, Lead> = BTreeMap::new();
     able.iter().flatten().for_each(|node| leads.entry(*node).or_default().replicas += 1);
     let mut preferred: Vec<Option<NodeId>> = Vec::with_capacity(able.len());
-    for (group, able) in layout.groups.iter().zip(&able) {
-        let primary = input.state.map().groups[&group.id].primary.filter(|primary| able.contains(primary));
+    for ((_, group), able) in input.state.groups().zip(&able) {
+        let primary = group.primary.filter(|primary| able.contains(primary));
         let first = primary.or_else(|| able.iter().copied().min_by_key(|node| leads[node].groups));
         if let Some(first) = first {
             leads.entry(first).or_default().groups += 1;

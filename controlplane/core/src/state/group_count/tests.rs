@@ -1,12 +1,13 @@
 //! The number of groups that a pool gets, and the commands that bring its volumes there.
 
+use xsan_protocol::ids::{BlockIndex, GroupId};
 use xsan_protocol::map::{MoveStage, Volume};
 use xsan_protocol::proto::command::{CancelMove, SetPolicy};
 use xsan_protocol::proto::{LimitsChange, PolicyChange};
 
 use super::*;
 use crate::sample::{self, large, new_volume};
-use crate::state::command::{AdvanceMove, Command, NewVolume};
+use crate::state::command::{AcceptLoss, AdvanceMove, Command, NewVolume};
 
 const TIB: u64 = 1 << 40;
 
@@ -144,4 +145,32 @@ fn another_policy_gets_the_groups_that_its_own_volumes_need() {
     let ids = Vec::from_iter(state.map.pools.keys().map(|pool| pool.0));
     assert_eq!(ids, [1, 64, 128], "the fragments take the ids from 65 to 127");
     assert!(state.map.pools[&PoolId(64)].groups().all(|id| state.map.groups[&id].keepers.len() == 3));
+}
+
+#[test]
+fn a_store_that_has_lost_data_stays_because_its_move_would_never_end() {
+    let mut state = large(3);
+    state.apply(&sample::add_bucket("photos", "", ""));
+    let name = state.catalog().stores[0].data_name();
+    grow(&mut state, &name);
+    assert!(follow(&mut state.clone(), &name));
+    state.change_catalog(&mut Touched::default()).stores[0].has_lost_data = true;
+    assert!(!follow(&mut state, &name));
+}
+
+#[test]
+fn a_saved_state_marks_all_groups_of_a_large_move_at_once() {
+    let mut state = large(4);
+    create(&mut state, "vm", 64 << 30, "");
+    sample::open(&mut state, "vm", 1);
+    grow(&mut state, "vm");
+    follow(&mut state, "vm");
+    let lineage = volume(&state, "vm").lineage;
+    advance(&mut state, lineage, &[MoveStage::Announced]);
+    state.doubt_moving_data();
+    let vm = volume(&state, "vm").clone();
+    assert_eq!((&vm.lost_groups[..], state.map.lost_groups(&vm).len()), (&[GroupId::ALL][..], 256 + 1024));
+    assert!(state.map.refuses_block(&vm, BlockIndex(7), false));
+    state.apply(&Command::AcceptLoss(AcceptLoss { volumes: vec![vm.id.0], groups: vec![GroupId::ALL.0] }));
+    assert!(!volume(&state, "vm").has_lost_blocks);
 }
