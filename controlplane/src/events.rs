@@ -135,6 +135,7 @@ struct ObservedNode {
     slow: bool,
     departure: Departure,
     failed: BTreeSet<StoreId>,
+    is_damaged: bool,
 }
 
 /// Finds changes of the cluster between two calls, within one term of leadership.
@@ -189,6 +190,7 @@ impl Observer {
                 maintenance: state.is_in_maintenance(node.id),
                 slow: slow.contains(&node.id),
                 departure: state.departure(node.id),
+                is_damaged: state.has_damage(node.id),
                 failed: stores.filter(|store| store.failed).map(|store| store.id).collect(),
             };
             match (before, &earlier) {
@@ -402,6 +404,10 @@ fn compare(unix_ms: u64, before: &ObservedNode, now: &ObservedNode, log: &mut Ev
             Departure::Lost => ("node-given-up", "was declared lost and is being removed"),
         };
         record(unix_ms, now, kind, what, log);
+    }
+    if now.is_damaged && !before.is_damaged {
+        let what = "has a store that lost data or is an older copy; the other replicas replace its data";
+        record(unix_ms, now, "store-damaged", what, log);
     }
     for store in now.failed.difference(&before.failed) {
         record(unix_ms, now, "store-failed", &format!("has a failed store, {store}"), log);

@@ -1,8 +1,9 @@
 use xsan_control_core::sample;
 use xsan_control_core::state::command::{
-    Command, EndScrubs, LeaveNode, RemoveNode, SetMaintenance, WishScrubs,
+    Command, DataStarted, EndScrubs, LeaveNode, RemoveNode, SetMaintenance, WishScrubs,
 };
 use xsan_control_core::state::scrub::ScrubEnd;
+use xsan_protocol::ids::Incarnation;
 
 use super::*;
 
@@ -50,6 +51,19 @@ fn a_change_between_two_comparisons_is_an_event() {
         ("node-removed", "node n2"),
     ];
     assert_eq!(kinds(&log), pairs(&expected));
+}
+
+/// The other replicas repaired an older copy within seconds, and only the node's log named it.
+#[test]
+fn a_damaged_store_is_an_event() {
+    let (mut observer, mut log, mut state) = (Observer::default(), EventLog::default(), sample::state(3, 3));
+    observer.look(1, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
+    let replaces = state.registered(NodeId(2)).unwrap().0;
+    let process = Some((&sample::process(StoreId(2), Incarnation(replaces + 1))).into());
+    let damaged_stores = vec![proto::DamagedStore { store: 2, ..Default::default() }];
+    state.apply(&Command::DataStarted(DataStarted { node: 2, process, damaged_stores, replaces }));
+    (2..4).for_each(|unix_ms| observer.look(unix_ms, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log));
+    assert_eq!(kinds(&log), pairs(&[("store-damaged", "node n2")]));
 }
 
 #[test]

@@ -627,7 +627,8 @@ fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut
     }
     if store.checksum_errors > 0 {
         let (bad, good) = (store.checksum_errors, store.repaired_pages);
-        let message = format!("{} returned {bad} bad pages, {good} are repaired", store.device);
+        let message =
+            format!("{} returned {bad} bad pages; repairs have rewritten {good} pages", store.device);
         found.add(Check::ChecksumErrors, object(), message);
     }
 }

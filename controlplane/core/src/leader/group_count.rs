@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use xsan_protocol::ids::{Lineage, NodeId, PoolId};
-use xsan_protocol::map::{Member, Pool};
+use xsan_protocol::map::{Member, Pool, Volume};
 use xsan_protocol::proto::command::{ChangeGroupCount, MoveToSuccessors, OnLiveNodes};
 
 use super::moves::has_room;
@@ -45,8 +45,13 @@ pub enum Obstacle {
 pub fn changes(state: &ClusterState) -> Vec<Change<'_>> {
     let mut sizes: BTreeMap<PoolId, u64> = BTreeMap::new();
     let volumes = || state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());
+    // A move that goes back begins in the successor.
+    let pool_of = |volume: &Volume| match state.changes_group_count(volume.lineage) {
+        true => volume.pool.min(state.destination(volume)),
+        false => volume.pool,
+    };
     for volume in volumes() {
-        let size = sizes.entry(volume.pool).or_default();
+        let size = sizes.entry(pool_of(volume)).or_default();
         *size = size.saturating_add(volume.size_bytes);
     }
     let change = |(id, size_bytes): (PoolId, u64)| {
@@ -56,7 +61,7 @@ pub fn changes(state: &ClusterState) -> Vec<Change<'_>> {
             successor.map_or_else(|| state.group_count_for(pool, size_bytes), |new| new.group_count);
         (successor.is_some() || group_count != pool.group_count).then(|| {
             let lineages =
-                volumes().filter(|volume| volume.pool == id).map(|volume| volume.lineage).collect();
+                volumes().filter(|volume| pool_of(volume) == id).map(|volume| volume.lineage).collect();
             Change { pool, group_count, successor, lineages }
         })
     };

@@ -20,8 +20,9 @@ use super::{ClusterState, Touched};
 
 const FACTOR: u16 = 4;
 /// A pool grows if its busiest store then has at most this many of its replicas, or of its keepers.
-/// So a store has at least 24. A replica is then 4 % of its data, and its rebuild uses about 48 other stores.
-const STORE_GROUPS_GROWN: u64 = 96;
+/// So a store has at least 25. A replica is then 4 % of its data, and its rebuild uses about 50 other stores.
+/// 32 stores would get 96. The rest allows for stores whose capacities differ a little.
+const STORE_GROUPS_GROWN: u64 = 100;
 /// A pool shrinks if a store has more than this many.
 const STORE_GROUPS_SHRUNK: u64 = 2 * STORE_GROUPS_GROWN;
 /// A pool does not grow while the volumes' sizes give each group less than this part of the largest store.

@@ -284,6 +284,11 @@ impl ClusterState {
         self.nodes.get(&node).is_some_and(|private| private.damaged.contains(&group))
     }
 
+    /// Whether the registered data process of `node` has lost records of any group.
+    pub fn has_damage(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|private| !private.damaged.is_empty())
+    }
+
     /// Applies one committed command. A refused command changes nothing.
     pub fn apply(&mut self, command: &Command) -> (Reply, Touched) {
         if cfg!(test) {

@@ -113,6 +113,7 @@ fn a_reversed_move_begins_again_only_after_the_delay() {
     rig.state.apply(&Command::CancelMove(CancelMove { lineage }));
     rig.pass(DELAY / 10);
     rig.advance(1, &[MoveStage::Turning]);
+    assert_eq!(changes(&rig.state).len(), 1, "health still reports the pool");
     rig.advance(1, &ALL[1..]);
     assert_eq!(rig.pass(DELAY * 3 / 4), (2, 0));
     assert_eq!(rig.pass(DELAY / 2), (2, 1));

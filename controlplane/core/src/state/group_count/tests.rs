@@ -61,7 +61,7 @@ fn finish(state: &mut ClusterState, name: &str) {
 #[test]
 fn the_number_follows_the_stores_and_shrinks_only_far_behind() {
     let count = |nodes, present| large(nodes).group_count_for(&rules(present), 1000 * TIB);
-    assert_eq!([3, 4, 15, 16, 63, 64].map(|nodes| count(nodes, 256)), [256, 1024, 1024, 4096, 4096, 16_384]);
+    assert_eq!([3, 4, 15, 16, 61, 62].map(|nodes| count(nodes, 256)), [256, 1024, 1024, 4096, 4096, 16_384]);
     assert_eq!([15, 8, 7, 3].map(|nodes| count(nodes, 4096)), [4096, 4096, 1024, 256]);
     assert_eq!(count(2, 1024), 1024, "the pool cannot be placed");
     assert_eq!(sample::at_level(&large(64), FeatureLevel::FIFTH).group_count_for(&rules(256), TIB), 256);
