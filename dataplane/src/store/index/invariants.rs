@@ -21,15 +21,6 @@ impl Index {
         self.check_checksums();
     }
 
-    /// The capacity units of all blocks, and those that placed or packed data has replaced.
-    pub fn capacity_units(&self) -> impl Iterator<Item = u32> {
-        let of_blocks = self.all_blocks().flat_map(|(_, block)| {
-            let plain = block.units.iter().map(|unit| unit.capacity).filter(|unit| *unit != NO_CAPACITY);
-            plain.chain(block.packed_space().iter().copied())
-        });
-        of_blocks.chain(self.replaced_units.values().flatten().copied())
-    }
-
     fn all_blocks(&self) -> impl Iterator<Item = (u32, &Block)> {
         (0..).zip(&self.blocks).filter_map(|(id, block)| Some((id, block.as_ref()?)))
     }

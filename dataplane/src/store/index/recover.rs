@@ -1,6 +1,6 @@
 //! Builds the index from block records, their changes and the journal, while the store is opened.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 
 use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY};
@@ -145,29 +145,64 @@ impl Index {
     /// Ends the replay. Calls `take` with each capacity unit that only the journal names.
     ///
     /// Drops content and version of units that `take` refuses. Returns whether there were any.
-    pub fn end_replay(&mut self, mut take: impl FnMut(u32) -> bool) -> bool {
+    /// Their blocks count as changed since the journal position `tail`.
+    pub fn end_replay(&mut self, tail: u64, mut take: impl FnMut(u32) -> bool) -> bool {
         let unrecorded = self.unrecorded.take().expect("replay has begun");
         self.ordered = self.by_key.keys().copied().collect();
         self.is_loading = false;
-        let mut is_refused = false;
+        let mut refused = BTreeMap::new();
         let ids: Vec<u32> = if unrecorded.is_empty() { Vec::new() } else { self.ids().collect() };
         for id in ids {
             let block =
                 self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
-            let named = block.units.iter_mut().filter(|unit| unrecorded.contains(&unit.capacity));
-            let mut dropped = 0;
-            for unit in named.filter(|unit| !take(unit.capacity)) {
-                is_refused = true;
+            let named = bits(block.mask)
+                .zip(&mut block.units)
+                .filter(|(_, unit)| unrecorded.contains(&unit.capacity));
+            let (mut dropped, mut changed) = (0, 0);
+            for (index, unit) in named.filter(|(_, unit)| !take(unit.capacity)) {
+                refused.insert(unit.capacity, id);
+                changed |= 1 << index;
+                block.emptied_units -= u8::from(unit.is_emptied());
                 (unit.capacity, unit.present) = (NO_CAPACITY, 0);
                 // Resync copies only units whose versions differ.
                 unit.set_version(Version::UNKNOWN);
                 dropped += i32::from(unit.journalled == 0);
                 self.promised_units += u32::from(unit.needs_capacity());
             }
+            block.changed |= changed;
             let group = block.group;
             self.change_usage(group, -dropped, 0);
+            if changed != 0 {
+                self.note_emptied(id);
+                self.dirty_from(id, tail);
+            }
+        }
+        let is_refused = !refused.is_empty();
+        if is_refused {
+            self.free_at_destage(refused);
         }
         is_refused
+    }
+
+    /// Lets the destage of a block free each of these capacity units, unless it still has an owner.
+    ///
+    /// An outdated record and the journal may both name a unit. Both blocks then drop it.
+    fn free_at_destage(&mut self, mut blocks_by_unit: BTreeMap<u32, u32>) {
+        self.capacity_units().for_each(|unit| _ = blocks_by_unit.remove(&unit));
+        for (unit, id) in blocks_by_unit {
+            self.replaced_units.entry(id).or_default().push(unit);
+            self.replaced_count += 1;
+            self.note_emptied(id);
+        }
+    }
+
+    /// The capacity units of all blocks, and those that placed or packed data has replaced.
+    pub fn capacity_units(&self) -> impl Iterator<Item = u32> {
+        let of_blocks = self.blocks.iter().flatten().flat_map(|block| {
+            let plain = block.units.iter().map(|unit| unit.capacity).filter(|unit| *unit != NO_CAPACITY);
+            plain.chain(block.packed_space().iter().copied())
+        });
+        of_blocks.chain(self.replaced_units.values().flatten().copied())
     }
 
     /// Removes a recovered block that contradicts another one.

@@ -33,7 +33,7 @@ impl Recovery<'_> {
     pub(super) fn take_placed_units(&mut self) {
         let units = &mut self.units;
         let store = self.superblock.store;
-        if self.index.end_replay(|unit| units.take(unit)) {
+        if self.index.end_replay(self.checkpoint.tail, |unit| units.take(unit)) {
             tracing::error!(%store, "the journal names a capacity unit that another block has");
             self.damaged = true;
         }

@@ -48,6 +48,8 @@ fn data_is_placed_only_when_no_older_release_can_open_the_store() {
 }
 
 /// Resync copies only units whose versions differ, so a lost unit must not keep its version.
+///
+/// Seed 6497 lost the end of a change log, so an outdated record had the capacity unit. It then stayed taken without an owner.
 #[test]
 fn a_unit_whose_place_was_taken_is_copied_again() {
     let mut index = Index::default();
@@ -66,9 +68,10 @@ fn a_unit_whose_place_was_taken_is_copied_again() {
         units: &[5],
     });
     assert_eq!(index.versions(GROUP, key(1))[2], version(1, 1));
-    assert!(index.end_replay(|unit| unit != 5));
+    assert!(index.end_replay(0, |unit| unit != 5));
     assert_eq!(index.versions(GROUP, key(1))[2], Version::UNKNOWN);
     index.places(GROUP, key(1), PageRange::of_unit(2), |_, place| assert_eq!(place, Place::Zero));
+    assert_eq!((Vec::from_iter(index.capacity_units()), index.replaced_count()), (vec![5], 1));
 }
 
 #[test]
