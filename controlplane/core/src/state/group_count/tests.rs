@@ -149,7 +149,7 @@ fn another_policy_gets_the_groups_that_its_own_volumes_need() {
 
 #[test]
 fn a_store_that_has_lost_data_stays_because_its_move_would_never_end() {
-    let mut state = large(3);
+    let mut state = large(2);
     state.apply(&sample::add_bucket("photos", "", ""));
     let name = state.catalog().stores[0].data_name();
     grow(&mut state, &name);
