@@ -1,6 +1,6 @@
 //! Reports the pools that get another number of groups, or wait for it.
 
-use xsan_control_core::leader::group_count::{Change, Obstacle, changes};
+use xsan_control_core::leader::group_count::{Change, Obstacle, WHOLE_FOR, changes};
 use xsan_protocol::health::Check;
 
 use super::forecast::usage;
@@ -39,7 +39,7 @@ pub fn findings(survey: &Survey) -> Vec<(String, String, &'static str)> {
                 "follow the findings about these volumes, or wait until xsan-cli task list is empty",
             ),
             None => (
-                format!("; the next step follows within {} s (group-count-delay)", delay.as_secs()),
+                format!("; the next step follows within {} s (group-count-delay)", (delay + WHOLE_FOR).as_secs()),
                 Check::GroupCountChange.remedy(),
             ),
         };

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use xsan_protocol::ids::{Lineage, NodeId, PoolId};
+use xsan_protocol::limits::GROUPS_PER_POOL;
 use xsan_protocol::map::{Member, Pool, Volume};
 use xsan_protocol::proto::command::{ChangeGroupCount, MoveToSuccessors, OnLiveNodes};
 
@@ -22,6 +23,9 @@ use crate::time::BootTime;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Lineages that move at the same time. A batch begins when half have arrived, because it restarts all searches.
 const MOVES_MAX: usize = 32;
+/// A large successor must have all its replicas for this long before a move begins.
+/// Its groups all start at once. On busy hosts, members then answer late and are demoted, and clients would wait for them.
+pub const WHOLE_FOR: Duration = Duration::from_secs(10);
 
 /// A pool that has, or should get, another number of groups.
 #[derive(Clone, Debug, PartialEq)]
@@ -98,6 +102,8 @@ pub struct GroupCounts {
     paused_at: Option<BootTime>,
     /// The lineages that moved at the last check, or were about to.
     moving: Vec<Lineage>,
+    /// The successor whose moves have no obstacle, and since when.
+    ready: Option<(PoolId, BootTime)>,
     checked: BootTime,
 }
 
@@ -114,7 +120,7 @@ impl GroupCounts {
         if delay.is_zero() || now.since(paused_at) < delay || self.moving.len() > MOVES_MAX / 2 {
             return None;
         }
-        self.begin_moves(state, usage, &changes)
+        self.begin_moves(now, state, usage, &changes)
             .or_else(|| self.create_successor(now, state, usage, &changes))
     }
 
@@ -141,6 +147,7 @@ impl GroupCounts {
 
     fn begin_moves(
         &mut self,
+        now: BootTime,
         state: &ClusterState,
         usage: &Usage,
         changes: &[Change<'_>],
@@ -150,8 +157,15 @@ impl GroupCounts {
                 && change.movable(state).next().is_some()
                 && change.obstacle(state, usage).is_none()
         };
-        let batch =
-            Vec::from_iter(changes.iter().find(is_ready)?.movable(state).take(MOVES_MAX - self.moving.len()));
+        let before = self.ready.take();
+        let change = changes.iter().find(is_ready)?;
+        let successor = change.successor?;
+        let same = before.filter(|(pool, _)| *pool == successor.id);
+        let (_, since) = *self.ready.insert(same.unwrap_or((successor.id, now)));
+        if successor.group_count > GROUPS_PER_POOL && now.since(since) < WHOLE_FOR {
+            return None;
+        }
+        let batch = Vec::from_iter(change.movable(state).take(MOVES_MAX - self.moving.len()));
         self.moving.extend(&batch);
         Some(Command::MoveToSuccessors(MoveToSuccessors {
             lineages: batch.iter().map(|lineage| lineage.0).collect(),

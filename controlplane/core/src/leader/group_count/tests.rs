@@ -43,9 +43,9 @@ impl Rig {
 
     /// Returns the numbers of pools and of moves after this time.
     fn pass(&mut self, time: Duration) -> (usize, usize) {
-        let end = self.now + time;
+        let (end, step) = (self.now + time, if time < DELAY / 20 { INTERVAL } else { DELAY / 20 });
         while self.now < end {
-            self.now = self.now + DELAY / 20;
+            self.now = self.now + step;
             if let Some(command) = self.counts.decide(self.now, &self.state, &self.usage) {
                 assert!(!self.state.apply(&command).1.is_empty(), "{command}");
             }
@@ -127,4 +127,17 @@ fn a_move_that_is_reversed_before_it_copies_also_waits_for_the_delay() {
     rig.state.apply(&Command::CancelMove(CancelMove { lineage }));
     assert_eq!(rig.pass(DELAY * 3 / 4), (2, 0));
     assert_eq!(rig.pass(DELAY / 2), (2, 1));
+}
+
+/// Thousands of new groups demoted members at their start, while a volume already moved into them.
+#[test]
+fn no_move_begins_until_the_new_groups_have_stayed_whole() {
+    let mut rig = Rig::new(1);
+    rig.set_delay(INTERVAL);
+    assert_eq!(rig.pass(WHOLE_FOR), (2, 0));
+    rig.fill(5, None);
+    assert_eq!(rig.pass(WHOLE_FOR), (2, 0));
+    rig.fill(5, Some(10));
+    assert_eq!(rig.pass(WHOLE_FOR), (2, 0));
+    assert_eq!(rig.pass(INTERVAL), (2, 1));
 }
