@@ -243,3 +243,21 @@ fn a_node_is_replaced_by_a_migration_but_not_by_a_refused_start() {
     state.take_over(&TakeOver { volume: VM.0, owner: String::new() }, &mut Touched::default()).unwrap();
     assert_eq!(successors(&state), [None, None]);
 }
+
+/// A gateway may skip the maps in which another node has written, and must still flush all groups.
+#[test]
+fn the_map_shows_that_another_writer_has_come_and_gone() {
+    use crate::sample;
+
+    let mut state = sample::state(3, 3);
+    let since = |state: &ClusterState| state.map().volume_named("vm").unwrap().writers_since;
+    sample::open(&mut state, "vm", 1);
+    let alone = since(&state).expect("the volume is attached");
+    state.apply(&Command::CreateVolume(sample::new_volume("other", 3).into()));
+    sample::open(&mut state, "other", 2);
+    assert_eq!(since(&state), Some(alone));
+    sample::open(&mut state, "vm", 2);
+    sample::close(&mut state, "vm", 2);
+    assert_eq!(state.map().volume_named("vm").unwrap().attached_nodes, [NodeId(1)]);
+    assert_eq!(since(&state), Some(state.version()));
+}
