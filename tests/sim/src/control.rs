@@ -459,8 +459,8 @@ impl World {
         let reported: BTreeSet<NodeId> =
             leader.decisions.usage(clock, known).stores.keys().map(|(node, _)| *node).collect();
         let commands = leader.decisions.decide(clock, known, &slow, &host.control.links.contacts);
-        let (term, out) = (leader.term, leader.decisions.planner().out().clone());
-        let is_short = leader.decisions.planner().shortage().replicas > 0;
+        let (term, out) = (leader.term, leader.decisions.out().clone());
+        let is_short = leader.decisions.shortage().replicas > 0;
         if is_short && !std::mem::replace(&mut self.control.is_short, is_short) {
             self.log(|| "the planner postpones replicas for lack of space".to_owned());
             self.count("no space for replicas");

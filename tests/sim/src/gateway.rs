@@ -35,6 +35,10 @@ pub struct Gateways {
     pub errors: BTreeMap<String, u64>,
     /// The longest time that an operation has taken since `take_stalls`, by host.
     stalls: BTreeMap<usize, u64>,
+    /// For each host, the number of its newest write that still needed a flush when it was answered.
+    unflushed: BTreeMap<usize, u64>,
+    /// The number of the newest flush of all groups that has succeeded.
+    whole_flush: u64,
 }
 
 /// A client operation that has no answer yet.
@@ -70,6 +74,7 @@ enum Kind {
         refusal: Code,
         /// `None`: the gateway does not know the volume, or has no process.
         cover: Option<Cover>,
+        is_whole: bool,
     },
 }
 
@@ -101,6 +106,11 @@ impl Gateways {
     pub fn take_stalls(&mut self, now: u64) -> Vec<(usize, u64)> {
         let waiting = self.operations.values().map(|pending| (pending.host, now - pending.started));
         std::mem::take(&mut self.stalls).into_iter().chain(waiting).collect()
+    }
+
+    /// Whether another host has written since the last flush of all groups began.
+    pub fn has_writes_of_others(&self, host: usize) -> bool {
+        self.unflushed.iter().any(|(other, write)| *other != host && *write > self.whole_flush)
     }
 
     /// Whether a client has an operation in flight through this host.
@@ -186,10 +196,11 @@ impl World {
                     cover.as_ref().map_or_else(|| pool.groups().collect(), |cover| cover.groups(pool))
                 };
                 let missing: BTreeSet<GroupId> = pools.clone().flat_map(needed).collect();
-                if missing.len() < pools.flat_map(Pool::groups).count() {
+                let is_whole = missing.len() == pools.flat_map(Pool::groups).count();
+                if !is_whole {
                     self.on_partial_flush(host);
                 }
-                Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive, cover }
+                Kind::Flush { missing, calls: 0, refusal: Code::GroupInactive, cover, is_whole }
             }
             operation => {
                 let key = operation.key().expect("only a flush has none");
@@ -328,6 +339,10 @@ impl World {
             (Kind::One { group, operation }, Ok(Answer::Reply(reply, served))) => {
                 if operation.needs_flush(self.plan.durability()) && !served.is_stable {
                     dirty.on_written(*group, self.control.state.version());
+                    if pending.ended_in.is_none() {
+                        let newest = self.gateways.unflushed.entry(pending.host).or_default();
+                        *newest = number.max(*newest);
+                    }
                 }
                 let (group, data) = (*group, data_of(reply));
                 // The pool of a late answer may be removed.
@@ -346,7 +361,7 @@ impl World {
                 self.retry_or_fail(number, Code::Moved);
             }
             (Kind::One { .. }, Err(code)) => self.retry_or_fail(number, code),
-            (Kind::Flush { missing, calls, refusal, cover }, result) => {
+            (Kind::Flush { missing, calls, refusal, cover, is_whole }, result) => {
                 match result {
                     Ok(Answer::Flushed(covered)) => covered.iter().for_each(|group| {
                         missing.remove(group);
@@ -361,6 +376,9 @@ impl World {
                 let (done, refusal) = (missing.is_empty(), *refusal);
                 if done {
                     cover.iter().for_each(|cover| dirty.on_flushed(cover));
+                    if *is_whole {
+                        self.gateways.whole_flush = number.max(self.gateways.whole_flush);
+                    }
                     self.end(number, |ledger, repeated| ledger.answered(number, None, repeated));
                 } else {
                     self.retry_or_fail(number, refusal);

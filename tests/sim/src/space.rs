@@ -137,7 +137,7 @@ impl World {
             }
             // A group that waits for a member still lists the learner of a dead process, which receives nothing.
             let present = map.nodes[&node].data.as_ref().map(|data| data.incarnation);
-            let planner = self.control.leader.as_ref().map(|leader| leader.decisions.planner());
+            let planner = self.control.leader.as_ref().and_then(|leader| leader.decisions.planner());
             let is_given_up = |group: GroupId, learner: &Member| {
                 Some(learner.incarnation) != present
                     && planner.is_some_and(|planner| planner.has_no_place_for(group, node))

@@ -100,7 +100,8 @@ impl World {
     pub fn on_partial_flush(&mut self, host: usize) {
         self.count_once("flush left out clean groups");
         let volume = &self.control.state.map().volumes[&VOLUME];
-        if volume.attached_nodes.len() > 1 && volume.token_for(self.hosts[host].node) == self.token(host) {
+        let has_others = volume.attached_nodes.len() > 1 || self.gateways.has_writes_of_others(host);
+        if has_others && volume.token_for(self.hosts[host].node) == self.token(host) {
             self.ledger.violation = Some(format!("a flush through host {host} ignores another writer"));
         }
     }
