@@ -159,6 +159,10 @@ impl<V> FromIterator<(GroupId, V)> for GroupMap<V> {
 pub struct GroupSet(GroupMap<()>);
 
 impl GroupSet {
+    pub const fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub fn insert(&mut self, id: GroupId) {
         self.0.get_or_insert_with(id, || ());
     }

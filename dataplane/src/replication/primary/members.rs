@@ -24,6 +24,9 @@ pub(super) const PROPOSE_AGAIN_NS: u64 = 500_000_000;
 const ROOM_AGE_MAX_NS: u64 = 200_000_000;
 /// The primary proposes to demote a member that does not answer for this long.
 const SILENT_MAX_NS: u64 = 300_000_000;
+/// Each time this many groups of a shard are busy, an idle one waits once more as long, before it asks or demotes.
+/// After a new pool or a failed host, a member may have thousands of questions before this one.
+const BUSY_GROUPS_PER_WAIT: usize = 256;
 /// The primary also proposes to demote a member that has waiting entries and makes none durable for this long.
 const STALLED_MAX_NS: u64 = 2_000_000_000;
 
@@ -87,11 +90,17 @@ pub(super) struct Successor {
 }
 
 impl Primary {
+    /// The factor for waits for a member's answer. It is 1 while a client waits for this group.
+    fn patience(&self, context: &Context<'_>) -> u64 {
+        let is_idle = self.waiting.is_empty() && self.in_flight.is_empty() && self.flushes.is_empty();
+        if is_idle { 1 + (context.shared.ticking.len() / BUSY_GROUPS_PER_WAIT) as u64 } else { 1 }
+    }
+
     /// Asks the members that have not answered where their journals end, each at most every `ASK_AGAIN_NS`.
     pub(super) fn ask_members(&mut self, context: &mut Context<'_>) {
-        let own = context.node();
+        let (own, again_ns) = (context.node(), ASK_AGAIN_NS * self.patience(context));
         for member in &mut self.members {
-            let due = is_due(member.asked_ns, ASK_AGAIN_NS, context.now_ns);
+            let due = is_due(member.asked_ns, again_ns, context.now_ns);
             if member.node == own || member.synced || member.info.is_some() || !due {
                 continue;
             }
@@ -282,19 +291,19 @@ impl Primary {
         let has_substitute = self.learners.iter().any(Learner::has_everything);
         let member_count = self.members.len();
         let is_spare = member_count + usize::from(has_substitute) > self.min_replicas;
-        let last = self.replica.last.seq;
+        let (last, patience) = (self.replica.last.seq, self.patience(context));
         for member in &mut self.members {
             let durable = self.quorum.as_ref().and_then(|quorum| quorum.durable(member.node));
             let silent = member.node != own
                 && !member.synced
                 && member.info.is_none()
-                && now_ns.saturating_sub(member.silent_since_ns) >= SILENT_MAX_NS;
+                && now_ns.saturating_sub(member.silent_since_ns) >= SILENT_MAX_NS * patience;
             let stalled = member.synced
                 && durable.is_some_and(|durable| durable < last)
                 && now_ns.saturating_sub(member.progress_ns) >= STALLED_MAX_NS;
             let flushes = self.flushes.waits_for(member.node, member_count, STALLED_MAX_NS, now_ns);
             let wanted = member.diverged || (is_spare && (silent || stalled || flushes));
-            if wanted && is_due(member.proposed_ns, PROPOSE_AGAIN_NS, now_ns) {
+            if wanted && is_due(member.proposed_ns, PROPOSE_AGAIN_NS * patience, now_ns) {
                 member.proposed_ns = Some(now_ns);
                 xsan_nodekit::warn_limited!(
                     group = %id, node = %member.node, diverged = member.diverged, silent, stalled, flushes,
