@@ -2,7 +2,9 @@
 //!
 //! `Leader` is shared with `heartbeat`, `link` and the API. `Controller` is the loop.
 //!
-//! Invariant: one lock covers both a decision and the hold on the leases of nodes that it treats as gone.
+//! Invariants
+//! - A decision runs on a thread of its own, and without the lock. So neither beats nor the link wait for it.
+//! - A command is committed only in the term that decided it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -76,7 +78,7 @@ impl Leader {
         Self { handle, inner, wake: Notify::new(), elected }
     }
 
-    /// Locks the state. A plan may hold the lock for a while, and Raft's tasks must not wait for it.
+    /// Locks the state. The holder may have lost its core, and Raft's tasks must not wait for it.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         match self.inner.try_lock() {
             Ok(inner) => inner,
@@ -248,7 +250,7 @@ impl Leader {
                 heard,
                 heartbeat_age_ms: age.map(|age| age.as_millis() as u64),
                 waited_ms: inner.contacts.report(now, *node).map_or(0, |report| report.waited_ms),
-                out: term.planner().out().contains(node),
+                out: term.out().contains(node),
             }
         };
         state.map().nodes.keys().map(health).collect()
@@ -256,7 +258,7 @@ impl Leader {
 
     /// Replicas that no store has room for, according to this leader's last plan.
     pub fn shortage(&self) -> Shortage {
-        self.lock().term.as_ref().map(|(_, term)| term.planner().shortage()).unwrap_or_default()
+        self.lock().term.as_ref().map(|(_, term)| term.shortage()).unwrap_or_default()
     }
 
     /// Events that this node recorded, oldest first.
@@ -339,8 +341,10 @@ impl Controller {
                 self.record_election();
             }
             // A commit changes the state, which runs the loop again for the next step.
-            for command in self.decide(crate::clock::now()) {
-                self.commit(command).await;
+            for command in self.decide().await {
+                if !self.commit(command).await {
+                    break;
+                }
             }
             // The leases were held until the outcome is known: the commands are applied, or this term has ended.
             if let Some((_, term)) = self.leader.lock().term.as_mut().filter(|(term, _)| *term == self.term) {
@@ -357,22 +361,34 @@ impl Controller {
         self.leader.lock().events.add(unix_ms(), "leader-elected", format!("node {name}"), message);
     }
 
-    fn decide(&mut self, now: BootTime) -> Vec<Command> {
+    async fn decide(&mut self) -> Vec<Command> {
         let state = self.handle.state();
-        let mut inner = self.leader.lock();
-        let (mut events, slow) = (std::mem::take(&mut inner.events), inner.slow.at(now));
-        inner.term(self.term, &self.handle);
-        let Inner { term: Some((_, term)), contacts, .. } = &mut *inner else {
-            unreachable!("the term has begun")
+        let (mut decision, slow, contacts) = {
+            let mut inner = self.leader.lock();
+            let now = crate::clock::now();
+            let (mut events, slow) = (std::mem::take(&mut inner.events), inner.slow.at(now));
+            let term = inner.term(self.term, &self.handle);
+            let health = |node| term.leases().replica_health(now, node, &state);
+            self.observer.look(unix_ms(), &state, health, &slow, &mut events);
+            let decision = term.begin_decision(now, &state);
+            inner.events = events;
+            (decision, slow, inner.contacts.clone())
         };
-        let health = |node| term.leases().replica_health(now, node, &state);
-        self.observer.look(unix_ms(), &state, health, &slow, &mut events);
-        let commands = term.decide(now, &state, &slow, contacts);
-        inner.events = events;
-        commands
+        let input = Arc::clone(&state);
+        let made = tokio::task::spawn_blocking(move || {
+            decision.make(&input, &slow, &contacts);
+            decision
+        });
+        // The task is cancelled only when the runtime ends.
+        let Ok(decision) = made.await else { return Vec::new() };
+        match self.leader.lock().term.as_mut().filter(|(number, _)| *number == self.term) {
+            Some((_, term)) => term.end_decision(crate::clock::now(), &state, decision),
+            None => Vec::new(),
+        }
     }
 
-    async fn commit(&self, command: Command) {
+    /// Returns `false` if this term has ended.
+    async fn commit(&self, command: Command) -> bool {
         let what = command.to_string();
         match self.handle.propose_until(self.term, command).await {
             Ok(reply) => {
@@ -380,8 +396,12 @@ impl Controller {
                 if let Reply::Groups { changed, .. } = reply {
                     self.leader.lock().events.reconfigured(unix_ms(), u64::from(changed));
                 }
+                true
             }
-            Err(error) => tracing::warn!(code = error.code().number(), "cannot commit ({what}): {error}"),
+            Err(error) => {
+                tracing::warn!(code = error.code().number(), "cannot commit ({what}): {error}");
+                false
+            }
         }
     }
 

@@ -126,6 +126,8 @@ pub const HOST_HEARD: Duration = Duration::from_millis(1000);
 pub const HOST_SILENT: Duration = Duration::from_secs(5);
 /// A node that has not confirmed a map for this long gets no lease. It could not use one, and would hold up its groups.
 pub const MAP_WAIT_MAX: Duration = Duration::from_secs(2);
+/// After a plan with many changes, the next one waits while a node is this late with its map.
+pub const MAP_LAG_MAX: Duration = Duration::from_millis(500);
 /// Interval of the probes to a port that is in doubt, and to one that is not.
 pub const PROBE_TICK: Duration = Duration::from_millis(250);
 pub const PROBE_IDLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,7 +17,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::io::BufReader;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
@@ -499,11 +498,12 @@ impl LinkServer {
         }
         if !proposals.is_empty() {
             tokio::spawn(async move {
-                let probe = async |proposal: &mut proto::GroupProposal| {
-                    proposal.link_answers =
-                        this.probes.answers(GroupId(proposal.group), NodeId(proposal.node)).await;
-                };
-                join_all(proposals.iter_mut().map(probe)).await;
+                let members = Vec::from_iter(proposals.iter().map(|of| (GroupId(of.group), NodeId(of.node))));
+                let answers = this.probes.answers(&members).await;
+                proposals
+                    .iter_mut()
+                    .zip(answers)
+                    .for_each(|(proposal, answers)| proposal.link_answers = answers);
                 this.forward(proto::GroupProposals { proposals }).await;
             });
         }

@@ -6,7 +6,7 @@
 
 mod tcp;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -190,11 +190,20 @@ impl Probes {
         }
     }
 
-    /// Whether the link to a member works now, in both directions. The demotion of a member waits for this.
-    pub async fn answers(&self, group: GroupId, member: NodeId) -> bool {
-        let Some(target) = Target::of_member(&self.0.handle.state(), group, member) else { return false };
-        let (passes, passes_back) = tokio::join!(self.passes(target), self.passes_back(member));
-        passes && passes_back
+    /// Whether the links to these members work now, in both directions. The demotion of a member waits for this.
+    ///
+    /// Each port is probed once. A datagram for each of thousands of groups would displace the beats.
+    pub async fn answers(&self, members: &[(GroupId, NodeId)]) -> Vec<bool> {
+        let state = self.0.handle.state();
+        let targets =
+            Vec::from_iter(members.iter().map(|&(group, member)| Target::of_member(&state, group, member)));
+        let probe = async |target: Target| {
+            let (passes, passes_back) = tokio::join!(self.passes(target), self.passes_back(target.node));
+            (passes && passes_back).then_some(target)
+        };
+        let ports = BTreeSet::from_iter(targets.iter().flatten().copied());
+        let passed = futures::future::join_all(ports.into_iter().map(probe)).await;
+        targets.iter().map(|target| target.is_some() && passed.contains(target)).collect()
     }
 
     /// A probe carries large packets only one way. If those of the member are lost, its answers wait behind them.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::impls::BasicNode;
+use openraft::impls::{BasicNode, ProgressResponder};
 use openraft::{ChangeMembers, Instant as _, RaftMetrics, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 use xsan_control_core::links::contacts::Standing;
@@ -337,7 +337,7 @@ impl RaftHandle {
         }
     }
 
-    /// Like `propose_here`, but without a time limit while this node leads in `term`.
+    /// Like `propose_here`, but only in `term`, and without a time limit while this node leads in it.
     /// For callers that must know the outcome.
     ///
     /// # Errors
@@ -347,11 +347,16 @@ impl RaftHandle {
             return Ok(Reply::Refused(refusal));
         }
         let mut role = self.watch_role();
-        let write = self.raft.client_write(command);
-        tokio::pin!(write);
+        // This node may lead again in a later term, with leases that the command does not know.
+        let (responder, mut write) = ProgressResponder::complete_only();
+        let sent = self.raft.write(command).with_leader(term).responder(responder).await;
+        sent.map_err(|_| ProposeError::Stopped)?;
         loop {
             tokio::select! {
-                written = &mut write => return written.map(|w| w.data).map_err(write_error),
+                written = &mut write => {
+                    let written = written.map_err(|_| ProposeError::Stopped)?;
+                    return written.map(|w| w.data).map_err(|error| write_error(RaftError::APIError(error)));
+                }
                 () = self.role_changed(&mut role) => {
                     if self.leadership().is_none_or(|leadership| leadership.term != term) {
                         return Err(ProposeError::NotLeader);

@@ -309,20 +309,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let entries: Vec<_> = entries.try_collect().await?;
         let mut touched = Touched::default();
         let mut replies = Vec::new();
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let reply = self.apply_one(entry.log_id, &entry.payload, &mut touched);
-            if let Some(responder) = responder {
-                replies.push((responder, reply));
-            }
-        }
-        // A write to sled sometimes blocks on the disk, and a large state takes a while to copy.
+        // A new pool takes a while to place, a write to sled may block on the disk, and a large state is slow to copy.
         blocking(|| {
+            for (entry, responder) in entries {
+                let reply = self.apply_one(entry.log_id, &entry.payload, &mut touched);
+                replies.extend(responder.map(|responder| (responder, reply)));
+            }
             self.persist(&touched)?;
             // Publish the state before sending the replies, so that a caller finds the effect of its command.
             if !touched.is_empty() {
@@ -344,7 +343,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 last: self.applied.as_ref().map(encoding::position),
                 membership_position: self.membership.log_id().as_ref().map(encoding::position),
                 membership: Some(encoding::membership_record(self.membership.membership())),
-                image: Some(self.state.image()),
+                image: Some(blocking(|| self.state.image())),
             },
         }
     }

@@ -5,8 +5,10 @@
 //! Invariants
 //! - Each term has its own lease table. A new leader starts with an empty one and the grace time.
 //! - Nodes that a decision treats as gone get no lease until `on_committed`.
+//! - Changes of groups are dropped if such a node got a lease while they were planned.
 
 mod claims;
+mod decision;
 mod freeze;
 pub mod group_count;
 mod homes;
@@ -27,44 +29,33 @@ use crate::lease::{Beat, Grant, Health, LeaseTable};
 use crate::links::contacts::Contacts;
 use crate::placement::Proposal;
 use crate::placement::planner::Planner;
-use crate::placement::reach::Reach;
-use crate::placement::reports::SpaceReports;
+use crate::placement::space::Shortage;
 use crate::placement::usage::Usage;
 use crate::state::ClusterState;
-use crate::state::command::{Command, Detach};
+use crate::state::command::Command;
 use crate::time::BootTime;
-use claims::Claims;
-use freeze::{Freezes, Thaws};
-use group_count::GroupCounts;
-use homes::Homes;
-use links::Links;
-use locks::LockClaims;
-use merges::Merges;
-use services::Services;
-use upkeep::Upkeep;
+pub use decision::Decision;
+use decision::{Deciders, NewReports};
+use freeze::Thaws;
 
 /// Limit of proposals that wait for the next decision. Further ones are dropped; primaries repeat them.
 const PROPOSALS_MAX: usize = 4096;
-/// Groups that one command changes. Raft refuses a command of more than 1 MiB, and a rack may be in 16,384 groups.
-pub const CHANGES_MAX: usize = 2048;
+/// Groups that one command changes. Raft's heartbeats wait behind a command, also on a busy host.
+pub const CHANGES_MAX: usize = 256;
 
 /// The knowledge of a leader during one term.
 pub struct Term {
     leases: LeaseTable,
-    reports: SpaceReports,
+    reports: NewReports,
     proposals: Vec<Proposal>,
-    planner: Planner,
-    /// `None` until the first decision. Only then does the leader have the state of all earlier terms.
-    freezes: Option<Freezes>,
     thaws: Thaws,
-    claims: Claims,
-    lock_claims: LockClaims,
-    links: Links,
-    homes: Homes,
-    group_counts: GroupCounts,
-    merges: Merges,
-    services: Services,
-    upkeep: Upkeep,
+    /// `None` during a decision.
+    deciders: Option<Box<Deciders>>,
+    /// Results of the last plan.
+    out: BTreeSet<NodeId>,
+    shortage: Shortage,
+    /// A lease has voided the last plan.
+    was_overtaken: bool,
     /// `ClusterState::has_removed_members` in one map. Each beat needs it.
     removals: Option<(MapVersion, bool)>,
 }
@@ -83,19 +74,13 @@ impl Term {
     pub fn new(now: BootTime, grace: Duration) -> Self {
         Self {
             leases: LeaseTable::new(now, grace),
-            reports: SpaceReports::default(),
+            reports: NewReports::new(),
             proposals: Vec::new(),
-            planner: Planner::default(),
-            freezes: None,
             thaws: Thaws::default(),
-            claims: Claims::default(),
-            lock_claims: LockClaims::default(),
-            links: Links::default(),
-            homes: Homes::default(),
-            group_counts: GroupCounts::default(),
-            merges: Merges::default(),
-            services: Services::default(),
-            upkeep: Upkeep::default(),
+            deciders: Some(Box::default()),
+            out: BTreeSet::new(),
+            shortage: Shortage::default(),
+            was_overtaken: false,
             removals: None,
         }
     }
@@ -105,9 +90,19 @@ impl Term {
         &self.leases
     }
 
-    /// The results of the last plan.
-    pub const fn planner(&self) -> &Planner {
-        &self.planner
+    /// See `Planner::out`.
+    pub const fn out(&self) -> &BTreeSet<NodeId> {
+        &self.out
+    }
+
+    /// See `Planner::shortage`.
+    pub const fn shortage(&self) -> Shortage {
+        self.shortage
+    }
+
+    /// The planner, except during a decision.
+    pub fn planner(&self) -> Option<&Planner> {
+        self.deciders.as_ref().map(|deciders| &deciders.planner)
     }
 
     /// Takes a beat. `may_grant`: a quorum has recently acknowledged this leader.
@@ -142,7 +137,7 @@ impl Term {
 
     /// Records a node's report of its stores' space. Nodes repeat the report to each new leader.
     pub fn on_space(&mut self, node: NodeId, incarnation: Incarnation, report: proto::SpaceReport) {
-        self.reports.on_report(node, incarnation, report);
+        self.reports.insert(node, (incarnation, report));
     }
 
     /// Returns the freezes to thaw now. That needs no commit, so it need not wait for `decide`.
@@ -151,13 +146,16 @@ impl Term {
     }
 
     /// The space that the nodes which may serve have reported.
+    ///
+    /// # Panics
+    /// During a decision.
     pub fn usage(&mut self, now: BootTime, state: &ClusterState) -> &Usage {
-        self.reports.usage(|node| serving(now, state, &self.leases, node))
+        let deciders = self.deciders.as_mut().expect("no decision is in progress");
+        deciders.on_reports(std::mem::take(&mut self.reports));
+        deciders.usage(now, state, &self.leases)
     }
 
-    /// Returns the commands that are due. The caller commits them in order, and then calls `on_committed`.
-    ///
-    /// `slow` are the nodes that are far slower than their peers.
+    /// Makes a whole decision, with no beat between its steps.
     pub fn decide(
         &mut self,
         now: BootTime,
@@ -165,39 +163,43 @@ impl Term {
         slow: &BTreeSet<NodeId>,
         contacts: &Contacts,
     ) -> Vec<Command> {
-        // Such a leader would take the healthy nodes for dead, and leave the only copies on its own.
-        if self.leases.is_cut_off(now, state) {
-            return Vec::new();
+        let mut decision = self.begin_decision(now, state);
+        decision.make(state, slow, contacts);
+        self.end_decision(now, state, decision)
+    }
+
+    /// Begins a decision. Both later steps need the same state.
+    ///
+    /// # Panics
+    /// The last decision has not ended.
+    pub fn begin_decision(&mut self, now: BootTime, state: &ClusterState) -> Decision {
+        let deciders = self.deciders.take().expect("no decision is in progress");
+        let (leases, proposals) = (self.leases.clone(), std::mem::take(&mut self.proposals));
+        // Nodes that come and go must not void every plan.
+        if self.was_overtaken {
+            let is_gone = |node: &NodeId| leases.health(now, *node, state.registered(*node)) == Health::Gone;
+            self.leases.hold(state.map().nodes.keys().copied().filter(is_gone).collect());
         }
-        // Clients wait for these, and a plan takes time.
-        if let Some(command) = self.end_wait(now, state) {
-            return vec![command];
+        let reports = std::mem::take(&mut self.reports);
+        Decision { deciders, now, leases, reports, proposals, commands: Vec::new() }
+    }
+
+    /// Returns the commands that are due. The caller commits them in order, and then calls `on_committed`.
+    pub fn end_decision(&mut self, now: BootTime, state: &ClusterState, decision: Decision) -> Vec<Command> {
+        let Decision { deciders, leases, proposals, mut commands, .. } = decision;
+        let later = std::mem::replace(&mut self.proposals, proposals);
+        self.on_proposals(later);
+        (self.out, self.shortage) = (deciders.planner.out().clone(), deciders.planner.shortage());
+        self.deciders = Some(deciders);
+        let is_back = |node: &NodeId| self.leases.health(now, *node, state.registered(*node)) != Health::Gone;
+        self.was_overtaken = leases.held().iter().any(is_back);
+        if self.was_overtaken {
+            commands.retain(|command| {
+                !matches!(command, Command::ReconfigureGroups(_) | Command::ChangeKeepers(_))
+            });
+        } else {
+            self.leases.hold(leases.held().clone());
         }
-        let has_lease =
-            |node: &NodeId| self.leases.health(now, *node, state.registered(*node)) != Health::Gone;
-        let leased = state.map().nodes.keys().copied().filter(has_lease).collect();
-        let (failing, unable) = (contacts.failing(now, state), self.planner.handed_over());
-        let reach = Reach::new(state, contacts.own(), failing, leased, unable);
-        if let Some(command) = self.links.decide(now, state, contacts, &reach, self.planner.out()) {
-            return vec![command];
-        }
-        let service = self.services.decide(now, state, &self.leases, &reach);
-        self.planner.set_reach(reach);
-        let proposals = std::mem::take(&mut self.proposals);
-        let usage = self.reports.usage(|node| serving(now, state, &self.leases, node));
-        let changes = self.planner.plan(now, state, &mut self.leases, &proposals, slow, usage);
-        let changes = changes
-            .chunks(CHANGES_MAX)
-            .map(|part| Command::ReconfigureGroups(part.iter().cloned().collect()));
-        let keepers = self.planner.keeper_changes().chunks(CHANGES_MAX);
-        let keepers = keepers.map(|part| Command::ChangeKeepers(part.iter().cloned().collect()));
-        let mut commands = Vec::from_iter(changes.chain(keepers));
-        let move_home = self.homes.decide(now, state, usage);
-        let group_count = self.group_counts.decide(now, state, usage);
-        let detach = self.detach_from_node_marked_out(now, state);
-        commands.extend(
-            [service, detach, self.continue_work(now, state), move_home, group_count].into_iter().flatten(),
-        );
         commands
     }
 
@@ -205,49 +207,7 @@ impl Term {
     pub fn on_committed(&mut self) {
         self.leases.release();
     }
-
-    /// Ends a request for snapshots, an open of a volume or a claim of locks.
-    /// They end when all nodes know the map, or when they take too long.
-    fn end_wait(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
-        let freezes = self.freezes.get_or_insert_with(|| Freezes::new(state));
-        freezes
-            .decide(now, state, &self.leases)
-            .or_else(|| self.claims.decide(now, state, &self.leases))
-            .or_else(|| self.lock_claims.decide(now, state, &self.leases))
-    }
-
-    /// Brings long work one step forward.
-    fn continue_work(&mut self, now: BootTime, state: &ClusterState) -> Option<Command> {
-        let searched = |node, lineage| self.reports.searched(node, state.registered(node), lineage);
-        moves::decide(now, state, &self.leases, searched)
-            .or_else(|| self.merges.decide(state, searched))
-            .or_else(|| self.upkeep.decide(now, state, searched))
-    }
-
-    /// Detaches one volume from a node that is marked out.
-    /// An attached volume cannot be deleted, and a node with attached volumes cannot be removed.
-    ///
-    /// Clients that are still connected to such a node have to connect again when it returns.
-    fn detach_from_node_marked_out(&self, now: BootTime, state: &ClusterState) -> Option<Command> {
-        // A node that opens its stores is still marked out, but its gateways serve.
-        let is_gone =
-            |node: &&NodeId| self.leases.health(now, **node, state.registered(**node)) == Health::Gone;
-        self.planner.out().iter().filter(is_gone).find_map(|&node| {
-            let incarnation = state.registered(node)?;
-            state.map().volumes.values().find_map(|volume| {
-                Some(Command::Detach(Detach {
-                    volume: volume.id.0,
-                    node: node.0,
-                    incarnation: incarnation.0,
-                    name: volume.token_for(node)?.0,
-                    is_forced: true,
-                }))
-            })
-        })
-    }
 }
 
-/// The incarnation of a node's data process, unless its replicas surely do not serve.
-fn serving(now: BootTime, state: &ClusterState, leases: &LeaseTable, node: NodeId) -> Option<Incarnation> {
-    state.registered(node).filter(|_| leases.replica_health(now, node, state) != Health::Gone)
-}
+#[cfg(test)]
+mod tests;

@@ -21,7 +21,7 @@ use xsan_protocol::mutation::Mutation;
 
 use crate::state::ClusterState;
 use crate::time::BootTime;
-use crate::timing::{DEAF_AFTER, HOST_HEARD, HOST_SILENT, LEASE, LEASE_SLACK, MAP_WAIT_MAX};
+use crate::timing::{DEAF_AFTER, HOST_HEARD, HOST_SILENT, LEASE, LEASE_SLACK, MAP_LAG_MAX, MAP_WAIT_MAX};
 
 /// The content of a beat: the state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Entry {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct LeaseTable {
     /// Leases of an earlier leader may be valid until this time.
     grace_until: BootTime,
@@ -188,6 +188,14 @@ impl LeaseTable {
         }
     }
 
+    /// Whether a node with a lease has not confirmed a map for `MAP_LAG_MAX`.
+    pub fn has_lagging_node(&self, now: BootTime) -> bool {
+        let lags = |entry: &Entry| entry.awaited.is_some_and(|(_, since)| now.since(since) >= MAP_LAG_MAX);
+        self.nodes
+            .values()
+            .any(|entry| now < entry.until && entry.stopped != entry.incarnation && lags(entry))
+    }
+
     /// Whether beats and grants pass between this leader and at most half of the voters.
     /// Raft has a quorum all the same, so the fault is probably on the leader's side.
     pub fn is_cut_off(&self, now: BootTime, state: &ClusterState) -> bool {
@@ -247,6 +255,11 @@ impl LeaseTable {
     /// 5. A still answers reads, with a valid lease and the old map.
     pub fn hold(&mut self, nodes: BTreeSet<NodeId>) {
         self.held = nodes;
+    }
+
+    /// The nodes of the last `hold`.
+    pub const fn held(&self) -> &BTreeSet<NodeId> {
+        &self.held
     }
 
     /// Ends `hold`, once the proposal is applied.

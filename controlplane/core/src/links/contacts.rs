@@ -24,7 +24,7 @@ use crate::timing::{
     RaftTiming,
 };
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Contact {
     heard: BootTime,
     /// Since when the beats have arrived without a gap.
@@ -59,7 +59,7 @@ pub enum Standing {
     Resigns,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Contacts {
     own: NodeId,
     resign_wait: Duration,

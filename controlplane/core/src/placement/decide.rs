@@ -45,6 +45,8 @@ pub fn decide(view: &View<'_>, memory: &mut Memory, proposals: &[Proposal]) -> V
     memory.settling.retain(|id, settling| {
         map.groups.get(id).is_some_and(|group| group.epoch == settling.epoch && !group.is_settled())
     });
+    // A wait outlasts its decision, because that change may be left to a later plan.
+    memory.waiting.retain(|id, (epoch, _)| map.groups.get(id).is_some_and(|group| group.epoch == *epoch));
     let mut changes = Vec::new();
     for (pool, group) in map.groups_with_pools() {
         let proposals = by_group.get(&group.id).map_or(&[][..], Vec::as_slice);
@@ -52,7 +54,6 @@ pub fn decide(view: &View<'_>, memory: &mut Memory, proposals: &[Proposal]) -> V
         counts.moved(group.primary, change.primary);
         changes.push(change);
     }
-    memory.waiting.retain(|group, _| map.groups.contains_key(group));
     memory.refused_demotions.retain(|_, refused| view.now.since(*refused) < SHORT_FOR);
     memory.handed_over.retain(|_, (_, since)| view.now.since(*since) < SHORT_FOR);
     changes
@@ -98,7 +99,7 @@ fn regroup(
         group.holders().filter(|m| view.member_state(m) == MemberState::Restarted).collect();
     let all_are_up = live.len() + restarted.len() == group.holders().count();
     let is_complete = group.holders().any(|holder| view.has_everything(group, holder.node));
-    let since = *memory.waiting.entry(group.id).or_insert(view.now);
+    let (_, since) = *memory.waiting.entry(group.id).or_insert((group.epoch, view.now));
     let newcomers = match is_complete {
         true => {
             let acts = |m: &&Member| group.acts(m) && view.member_state(m) == MemberState::Live;
@@ -121,7 +122,6 @@ fn regroup(
     if chosen.is_empty() || !(enough || waited) {
         return None;
     }
-    memory.waiting.remove(&group.id);
     Some(chosen)
 }
 

@@ -82,8 +82,8 @@ pub enum ProposedChange {
 /// State that the controller keeps between decisions, for one term of leadership.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    /// When each group began to wait for members to come back.
-    pub waiting: BTreeMap<GroupId, BootTime>,
+    /// When each group began to wait for members to come back, and in which epoch.
+    pub waiting: BTreeMap<GroupId, (Epoch, BootTime)>,
     /// When a demotion was last refused in a group, because too few acting members would remain.
     pub refused_demotions: BTreeMap<GroupId, BootTime>,
     /// The primaries that have asked to hand over while some link was distrusted, and when.

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
-use xsan_protocol::map::Pool;
+use xsan_protocol::map::{Member, Pool};
 use xsan_protocol::placement::{Candidate, place_what_fits};
 
 use super::balance::balance;
@@ -19,12 +19,17 @@ use super::maintenance::apply_operator_requests;
 use super::reach::Reach;
 use super::space::{PlanInput, Shortage, SpacePlanner};
 use super::usage::Usage;
-use super::{Memory, NodeView, Proposal, Targets, View, keepers};
+use super::{MemberState, Memory, NodeView, Proposal, Targets, View, keepers};
+use crate::leader::CHANGES_MAX;
 use crate::lease::{Health, LeaseTable};
 use crate::state::command::{GroupChange, KeeperChange};
 use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
 use crate::timing::SLOW_REPORT_AGE_MAX;
+
+/// Changes of members in one plan. Each costs its nodes a new epoch, and a rack may be in 16,384 groups.
+/// A node that gets them all at once misses its lease, which causes as many changes again.
+pub const PLAN_CHANGES_MAX: usize = 2048;
 
 /// State that is kept between plans, for one term of leadership.
 #[derive(Default)]
@@ -41,6 +46,8 @@ pub struct Planner {
     keeper_changes: Vec<KeeperChange>,
     /// The input of the last plan, if that plan changed nothing and left nothing that becomes due with time.
     settled: Option<Input>,
+    /// The last plan needed several commands.
+    was_large: bool,
 }
 
 /// The input of a plan besides the time, the targets and the proposals.
@@ -90,6 +97,10 @@ impl Planner {
         slow: &BTreeSet<NodeId>,
         usage: &Usage,
     ) -> Vec<GroupChange> {
+        if self.was_large && leases.has_lagging_node(now) {
+            self.keeper_changes.clear();
+            return Vec::new();
+        }
         let demotes = state.settings().demote_slow_nodes;
         let view = |node: &xsan_protocol::map::Node| {
             let registered = node.data.as_ref().map(|data| data.incarnation);
@@ -122,6 +133,11 @@ impl Planner {
         }
         let (plans, may_balance) = (self.space.keeper_plans(), self.memory.balanced_at == now);
         self.keeper_changes = keepers::decide(&view, plans, proposals, &changes, may_balance);
+        self.was_large = changes.len() > CHANGES_MAX;
+        if changes.len() > PLAN_CHANGES_MAX {
+            changes.sort_by_cached_key(|change| !stops_writes(&view, change));
+            changes.truncate(PLAN_CHANGES_MAX);
+        }
         if !changes.is_empty() {
             // No group names a process that opens its stores, and its gateways need the lease.
             leases.hold(gone.into_iter().filter(|node| !state.opens_stores(*node)).collect());
@@ -190,4 +206,13 @@ impl Planner {
         let fenced = gone.iter().filter(|node| state.is_fenced(**node));
         self.out = long.map(|(node, _)| node).chain(fenced).copied().collect();
     }
+}
+
+/// Whether the group takes no writes until this change.
+fn stops_writes(view: &View<'_>, change: &GroupChange) -> bool {
+    let leaves = |member: &Member| {
+        view.member_state(member) != MemberState::Live
+            || !change.members.iter().any(|kept| kept.node == member.node && !kept.learner)
+    };
+    change.settle || view.state.map().groups[&change.group].acting().any(leaves)
 }
