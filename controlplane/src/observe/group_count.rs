@@ -32,7 +32,7 @@ pub fn findings(survey: &Survey) -> Vec<(String, String, &'static str)> {
             ),
             Some(Obstacle::StoreFull) => (
                 "; it waits until each of its stores has room for a move, which is up to 256 MiB below the fill limit".to_owned(),
-                "add devices, delete data, or raise the limit with xsan-cli cluster set fill-limit",
+                "xsan-cli device list shows the fullest stores; add devices, delete data, or raise the limit with xsan-cli cluster set fill-limit",
             ),
             None if change.movable(state).next().is_none() => (
                 "; they have lost data, or are being truncated".to_owned(),

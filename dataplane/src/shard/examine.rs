@@ -71,7 +71,11 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
                 matches!(no_io_uring, Ok(None)),
             ));
             let needs = Needs::of(&config.dataplane, cores.len(), bytes);
-            findings.push(memory(needs, matches!(no_io_uring, Ok(None))));
+            let mut finding = memory(needs, matches!(no_io_uring, Ok(None)));
+            if config.config_file.is_none() {
+                finding.message += ", with the default settings";
+            }
+            findings.push(finding);
         }
         Err(error) => {
             findings.push(Finding::error(error.code(), "cores", error.to_string(), error.code().remedy()))

@@ -24,6 +24,12 @@ fn checksum_cache_bytes(dataplane: &DataPlane) -> u64 {
 pub fn of_stores(dataplane: &DataPlane, shards: usize) -> Arc<StoreMemory> {
     let (limit, checksums) = (host::memory_limit(), checksum_cache_bytes(dataplane));
     let left = (limit - limit / SPARE_DIVISOR).saturating_sub(dataplane.memory_bytes(shards));
+    if checksums > left {
+        let (asked, left) = (Amount(checksums), Amount(left));
+        tracing::warn!(
+            "dataplane.checksum_cache is {asked}, but the host has only {left} for checksums and indexes; lower it"
+        );
+    }
     // Checksums take less than three times as much as the index, however large the cache may be.
     StoreMemory::new(checksums, left.saturating_sub(checksums).max(left / 4))
 }

@@ -130,7 +130,7 @@ impl BrokenStore {
         Self { id: None, device: device.path.display().to_string(), media: device.media, problem }
     }
 
-    /// Logs an error for which `is_lost` holds.
+    /// Logs an error that concerns only this store.
     pub fn lost(path: &Path, media: Media, error: &BootError) -> Self {
         let (device, code) = (path.display().to_string(), error.code());
         tracing::error!(code = code.number(), %device, "the store cannot be opened: {error}; {}", code.remedy());

@@ -174,8 +174,9 @@ fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), Field
         fields.warn("memory", warning.problem);
     }
     dataplane.checksum_cache = fields.size("checksum_cache")?;
-    if dataplane.checksum_cache.is_some_and(|bytes| bytes < 1 << 20) {
-        return Err(fields.wrong("checksum_cache", "is less than 1 MiB; give a size such as \"2GiB\""));
+    if let Some(bytes) = dataplane.checksum_cache.as_mut().filter(|bytes| **bytes < 1 << 20) {
+        *bytes = 1 << 20;
+        fields.warn("checksum_cache", "is below the limit; the node uses 1 MiB".to_owned());
     }
     poll(&mut fields, &mut dataplane.poll)?;
     fields.integer("port", 1..=u16::MAX, &mut dataplane.port)?;

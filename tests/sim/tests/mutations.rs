@@ -38,6 +38,7 @@ fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::AckedByFastest, Mutation::UnackedRead, Mutation::PartialWriteUnlocked], 1);
     assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
     assert_found(&[Mutation::FuaForgotten], 4);
+    assert_found(&[Mutation::EarlierWritersUnnoticed], 63);
     assert_found(&[Mutation::DirtyForgotten], 3411);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);
     assert_found(&[Mutation::PreviousVersionIgnored], 145);

@@ -49,3 +49,21 @@ fn a_device_is_refused_if_its_index_would_not_fit_the_memory() {
     assert!(added.contains("256 KiB for the index"), "{added}");
     cluster.kill_all().unwrap();
 }
+
+/// The node once exited, and took its other stores down.
+#[test]
+fn such_a_device_in_the_configuration_fails_alone() {
+    let mut cluster = Cluster::start_small(1).unwrap();
+    cluster.create_volume("vm", "16MiB", 1).unwrap();
+    let huge = LoopDevice::over_memory(1 << 52, 256 << 20).unwrap();
+    cluster.stop_node(0).unwrap();
+    let (node, changes) =
+        (cluster.node_mut(0), serde_json::json!({ "added": [{ "path": huge.path() }], "removed": [] }));
+    std::fs::write(node.data_dir.join("devices.json"), changes.to_string()).unwrap();
+    let starts = node.ready_count().unwrap() + 1;
+    node.start_again().unwrap();
+    node.wait_ready(starts).unwrap();
+    cluster.wait_finding("STORE_FAILED", "2.00 TiB for the index", true).unwrap();
+    cluster.connect(0, "vm").unwrap().read(0, &mut [0; 4096]).unwrap();
+    cluster.kill_all().unwrap();
+}

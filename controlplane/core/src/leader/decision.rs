@@ -52,7 +52,7 @@ impl Decision {
     }
 }
 
-/// What the decisions of one term remember.
+/// The memory of the decisions of one term.
 #[derive(Default)]
 pub(super) struct Deciders {
     reports: SpaceReports,

@@ -159,8 +159,11 @@ fn check_delay(
 ) -> Result<(), StateError> {
     match delay.filter(|delay| !(min..=max).contains(delay)) {
         Some(delay) => {
-            let [value, min, max] = [delay, min, max].map(milliseconds);
-            Err(StateError::SettingInvalid { field, value, unit: "ms", min, max })
+            let all = [delay, min, max].map(milliseconds);
+            let (unit, unit_ms) =
+                if all.iter().all(|ms| ms.is_multiple_of(1000)) { ("s", 1000) } else { ("ms", 1) };
+            let [value, min, max] = all.map(|ms| ms / unit_ms);
+            Err(StateError::SettingInvalid { field, value, unit, min, max })
         }
         None => Ok(()),
     }

@@ -24,7 +24,7 @@ pub(super) const PROPOSE_AGAIN_NS: u64 = 500_000_000;
 const ROOM_AGE_MAX_NS: u64 = 200_000_000;
 /// The primary proposes to demote a member that does not answer for this long.
 const SILENT_MAX_NS: u64 = 300_000_000;
-/// Each time this many groups of a shard are busy, an idle one waits once more as long, before it asks or demotes.
+/// Each time this many groups of a shard are busy, an idle one adds the same time to its wait, before it asks or demotes.
 /// After a new pool or a failed host, a member may have thousands of questions before this one.
 const BUSY_GROUPS_PER_WAIT: usize = 256;
 /// The primary also proposes to demote a member that has waiting entries and makes none durable for this long.

@@ -4,6 +4,7 @@
 //! - A device is formatted only if `identify` allows it. A missing key never causes a format.
 //! - All devices are checked before any of them is written to.
 //! - A store with a missing or unreadable device, or without its key, is reported as failed. The other stores serve.
+//!   The same holds for a new device whose index would not fit the memory.
 //! - A store is opened only on the node that formatted it.
 //!   Another node would treat its replicas as obsolete and delete them.
 
@@ -147,7 +148,7 @@ impl DeviceSet {
                         .as_ref()
                         .map_or("is empty".to_owned(), |error| format!("cannot be opened: {error}")),
                 )),
-                Err(error) if is_lost(&error) => {
+                Err(error) if is_lost(&error) || error.code() == Code::MemoryShort => {
                     let broken = BrokenStore::lost(&listed.path, listed.media, &error);
                     survey.lost_device = survey.lost_device.or(Some(error).filter(ends_process));
                     Err(broken)
