@@ -6,8 +6,15 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
-const WITH_SECRETS: [&str; 5] =
-    ["AccessKey", "BeatKey", "CreateTokenReply", "FetchAuthorityReply", "JoinRequest"];
+const WITH_SECRETS: [&str; 7] = [
+    "AccessKey",
+    "BeatKey",
+    "CreateKeyRequest",
+    "CreateTokenReply",
+    "FetchAuthorityReply",
+    "JoinRequest",
+    "Webhook",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
+use serde_json::json;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::objects::{ObjectCrowd, service_node};
 use xsan_tests::support::process;
@@ -73,7 +74,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Creates a bucket with three replicas, and waits until every node serves it.
+/// Creates a bucket with three replicas, an access policy and a quota, and waits until every node serves it.
 fn serve(cluster: &Cluster) -> Result<Endpoint> {
     nodes::create_replicated(cluster, "bucket", BUCKET)?;
     let key = cluster.cli_json(&["key", "create", "bench"])?;
@@ -88,6 +89,11 @@ fn serve(cluster: &Cluster) -> Result<Endpoint> {
     until_ok("every node to serve S3", SETTLE_DEADLINE, || {
         (0..3).try_for_each(|index| endpoint.connect(index)?.ask("GET", "", "list-type=2", &[]))
     })?;
+    // Each request must be compared with the denial.
+    let elsewhere = json!({ "NotIpAddress": { "aws:SourceIp": ["127.0.0.0/8", "10.0.0.0/8"] } });
+    let denial = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "*", "Condition": elsewhere });
+    endpoint.connect(0)?.ask("PUT", "", "policy=", json!({ "Statement": denial }).to_string().as_bytes())?;
+    cluster.run(&format!("bucket set {BUCKET} --public-read --quota 1TiB"))?;
     Ok(endpoint)
 }
 

@@ -146,6 +146,21 @@ impl Bucket {
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
+    /// Changes the quota of the bucket, or the access to it. The name in `change` is ignored.
+    pub async fn change(
+        &self,
+        change: proto::ChangeBucketRequest,
+    ) -> Result<proto::BucketUsage, ObjectError> {
+        let object = self.check(None)?;
+        let reply = self.client.gateways.call(
+            Target::Bucket(&self.name),
+            true,
+            proto::ChangeBucketRequest { name: self.name.clone(), ..change },
+            |mut service, request| async move { service.change_bucket(request).await },
+        );
+        reply.await.map_err(|source| ObjectError::Cluster { object, source })
+    }
+
     /// Deletes the bucket itself.
     ///
     /// # Errors

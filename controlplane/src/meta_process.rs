@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::command::Command;
 use xsan_control_core::timing::META_SILENT_MAX;
+use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::{Catalog, HostFinding, MetaProblem, MetaProcess, PlainClient, WaitingRequest};
 
@@ -98,6 +99,9 @@ impl Meta {
         };
         let finding = |MetaProblem { store, code, message }| {
             let (check, object, error) = match store {
+                _ if code == u32::from(Code::WebhookBehind.number()) => {
+                    (Check::WebhookFailing, catalog.store(store)?.describe(), 0)
+                }
                 0 => (Check::GatewayDown, "xsan-meta".to_owned(), 0),
                 store => (Check::ServiceAbsent, catalog.store(store)?.describe(), code),
             };

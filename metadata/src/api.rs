@@ -12,12 +12,15 @@ use tonic::{Request, Response, Status, Streaming};
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::files_state::Client;
 use xsan_meta_core::proto::{
-    Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value, Versioning,
+    Configure, Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value,
+    Versioning,
 };
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::objects_server::Objects;
 use xsan_protocol::proto::{self, GetObjectReply, ObjectInfo, Sibling};
+use xsan_s3::publicity;
 use xsan_trust::audit::Audit;
 
 use crate::host::Host;
@@ -107,6 +110,10 @@ impl Api {
             let reason = format!("it has {} bytes, so offset {offset} does not exist", value.size_bytes);
             return Err(Refusal::because(Code::InvalidArgument, object, reason));
         }
+        if value.attributes.as_ref().is_some_and(|attributes| attributes.sealing.is_some()) {
+            let reason = "it is encrypted with a key of its client; read it through S3, with that key";
+            return Err(Refusal::because(Code::InvalidArgument, object, reason));
+        }
         let head =
             GetObjectReply { info: Some(info(key, &entry, None)), sibling, ..GetObjectReply::default() };
         let data = reader
@@ -144,7 +151,7 @@ impl Api {
 
     async fn delete(&self, request: proto::DeleteObjectRequest) -> Result<ObjectInfo, Refusal> {
         let (object, key) = (object(&request.bucket, &request.key), request.key);
-        let rule = Rule { seen: seen(&object, &request.seen)?, request: request.request, condition: None };
+        let rule = Rule { seen: seen(&object, &request.seen)?, request: request.request, ..Rule::default() };
         let deletions = vec![Deletion { key: key.clone(), version: None, rule: Some(rule) }];
         let mut deleted = self.gateway.bucket(&request.bucket).await?.call(Delete { deletions }).await?;
         let outcome = deleted.outcomes.pop().unwrap_or_default();
@@ -159,14 +166,48 @@ impl Api {
 
     async fn usage(&self, bucket: &str) -> Result<proto::BucketUsage, Refusal> {
         let state = self.gateway.bucket(bucket).await?.call(GetBucket {}).await?;
-        let counts = state.counts.unwrap_or_default();
-        let versioning = match state.record.unwrap_or_default().versioning() {
+        let (counts, record) = (state.counts.unwrap_or_default(), state.record.unwrap_or_default());
+        let versioning = match record.versioning() {
             Versioning::Off => "off",
             Versioning::Enabled => "enabled",
             Versioning::Suspended => "suspended",
         };
-        let (object_count, size_bytes, upload_count) = (counts.values, counts.bytes, counts.uploads);
-        Ok(proto::BucketUsage { object_count, size_bytes, upload_count, versioning: versioning.to_owned() })
+        let is_blocked = self.gateway.link().catalog().blocks_public_access;
+        Ok(proto::BucketUsage {
+            object_count: counts.values - counts.earlier_values,
+            size_bytes: counts.bytes - counts.earlier_bytes,
+            upload_count: counts.uploads,
+            versioning: versioning.to_owned(),
+            earlier_count: counts.earlier_values,
+            earlier_bytes: counts.earlier_bytes,
+            upload_bytes: counts.upload_bytes,
+            quota_bytes: record.quota_bytes,
+            is_public: !is_blocked && publicity::is_public(bucket, &record),
+            has_access_policy: publicity::has_policy(&record),
+            has_object_lock: record.lock.is_some(),
+        })
+    }
+
+    async fn change(&self, request: proto::ChangeBucketRequest) -> Result<proto::BucketUsage, Refusal> {
+        let (bucket, object) =
+            (self.gateway.bucket(&request.name).await?, format!("bucket {}", request.name));
+        if !self.gateway.link().has_level(FeatureLevel::BUCKET_RULES).await? {
+            return Err(Refusal::new(Code::UpgradeUnfinished, object));
+        } else if request.is_public == Some(true) && self.gateway.catalog().await?.blocks_public_access {
+            let reason =
+                "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
+            return Err(Refusal::because(Code::InvalidArgument, object, reason));
+        }
+        if request.removes_access_policy {
+            publicity::remove_policy(&bucket).await?;
+        }
+        if let Some(is_public) = request.is_public {
+            publicity::set(&bucket, is_public).await?;
+        }
+        if request.quota_bytes.is_some() {
+            bucket.call(Configure { quota_bytes: request.quota_bytes, ..Configure::default() }).await?;
+        }
+        self.usage(&request.name).await
     }
 }
 
@@ -203,6 +244,14 @@ impl Objects for Api {
         request: Request<proto::DescribeBucketRequest>,
     ) -> Answer<proto::BucketUsage> {
         answer(self.usage(&self.admit(request, "bucket", |r| &r.name)?.name)).await
+    }
+
+    async fn change_bucket(
+        &self,
+        request: Request<proto::ChangeBucketRequest>,
+    ) -> Answer<proto::BucketUsage> {
+        let (visitor, request) = (self.visitor(&request)?, request.into_inner());
+        answer(visitor.audited(&format!("{request:?}"), self.change(request))).await
     }
 
     async fn delete_bucket(

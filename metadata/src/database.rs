@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use redb::{ReadOnlyTable, ReadableDatabase, StorageBackend, TableDefinition};
+use redb::{CompactionError, ReadOnlyTable, ReadableDatabase, StorageBackend, TableDefinition};
 use tokio::runtime::Handle;
 use xsan_meta_core::limits::PAGE;
 use xsan_meta_core::{Base, Changes};
@@ -24,15 +24,33 @@ const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const SPARE: TableDefinition<(), u64> = TableDefinition::new("spare");
 /// Memory for the pages of one store.
 const CACHE_BYTES: usize = 256 << 20;
+/// The file is compacted when deletions have freed this much, and this part of it. So the copying costs less than they did.
+const GAIN_BYTES_MIN: u64 = 2 << 20;
+const GAIN_PART: u64 = 8;
+/// Largest copy of the records during a compaction, and the memory that each takes besides its key and value.
+const COPY_BYTES_MAX: usize = 256 << 20;
+const COPY_OVERHEAD_BYTES: usize = 96;
 const PAGE_BYTES: usize = PAGE as usize;
 
 pub struct Database {
-    redb: redb::Database,
+    /// Locked for writing while it is compacted.
+    redb: RwLock<redb::Database>,
+    volume: Arc<Volume>,
+    runtime: Handle,
     spare_bytes: AtomicU64,
+    /// The part of `spare_bytes` that the last compaction has not freed.
+    settled_bytes: AtomicU64,
+    /// The snapshot that the service reads.
+    base: Mutex<Weak<RwLock<Records>>>,
 }
 
 /// The database as of one checkpoint.
-pub struct Snapshot(ReadOnlyTable<&'static [u8], &'static [u8]>);
+pub struct Snapshot(Arc<RwLock<Records>>);
+
+enum Records {
+    Stored(Box<ReadOnlyTable<&'static [u8], &'static [u8]>>),
+    Copied(BTreeMap<Vec<u8>, Bytes>),
+}
 
 fn failed(error: impl Into<redb::Error>) -> Failure {
     Failure::Database(error.into())
@@ -46,15 +64,20 @@ impl Database {
         let file = File { volume: Arc::clone(&volume), runtime: runtime.clone(), unsynced };
         let redb =
             redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?;
-        let database = Self { redb, spare_bytes: AtomicU64::new(0) };
+        let (spare_bytes, settled_bytes, base) = Default::default();
+        let database = Self { redb: RwLock::new(redb), volume, runtime, spare_bytes, settled_bytes, base };
         if length == 0 {
-            database.commit(&Changes::default())?;
-            runtime.block_on(volume.on_database_created())?;
+            database.write(&Changes::default())?;
+            database.runtime.block_on(database.volume.on_database_created())?;
         }
-        let spare = database.redb.begin_read().map_err(failed)?.open_table(SPARE).map_err(failed)?;
+        let spare = database.redb().begin_read().map_err(failed)?.open_table(SPARE).map_err(failed)?;
         let spare = spare.get(()).map_err(failed)?.map_or(0, |bytes| bytes.value());
         database.spare_bytes.store(spare, Ordering::Relaxed);
         Ok(database)
+    }
+
+    fn redb(&self) -> RwLockReadGuard<'_, redb::Database> {
+        self.redb.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// See `SPARE`.
@@ -62,13 +85,35 @@ impl Database {
         self.spare_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn snapshot(&self) -> Result<Snapshot, Failure> {
-        Ok(Snapshot(self.redb.begin_read().map_err(failed)?.open_table(RECORDS).map_err(failed)?))
+    fn table(&self) -> Result<ReadOnlyTable<&'static [u8], &'static [u8]>, Failure> {
+        self.redb().begin_read().map_err(failed)?.open_table(RECORDS).map_err(failed)
     }
 
-    /// Returns once the changes are on stable media.
+    /// The database is not compacted while this snapshot exists.
+    pub fn snapshot(&self) -> Result<Snapshot, Failure> {
+        Ok(Snapshot(Arc::new(RwLock::new(Records::Stored(Box::new(self.table()?))))))
+    }
+
+    /// The snapshot for the service. It may show the changes of a commit before that returns.
+    pub fn base(&self) -> Result<Snapshot, Failure> {
+        let snapshot = self.snapshot()?;
+        *self.base.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&snapshot.0);
+        Ok(snapshot)
+    }
+
+    /// Returns the next base, once the changes are on stable media.
     pub fn commit(&self, changes: &Changes) -> Result<Snapshot, Failure> {
-        let mut transaction = self.redb.begin_write().map_err(failed)?;
+        self.write(changes)?;
+        let spare = self.spare_bytes();
+        let gained = spare.saturating_sub(self.settled_bytes.fetch_min(spare, Ordering::Relaxed));
+        if gained >= GAIN_BYTES_MIN && gained >= self.runtime.block_on(self.volume.used_bytes()) / GAIN_PART {
+            self.compact()?;
+        }
+        self.base()
+    }
+
+    fn write(&self, changes: &Changes) -> Result<(), Failure> {
+        let mut transaction = self.redb().begin_write().map_err(failed)?;
         transaction.set_quick_repair(true);
         let mut table = transaction.open_table(RECORDS).map_err(failed)?;
         let (mut removed, mut added) = (0, 0);
@@ -85,19 +130,67 @@ impl Database {
         transaction.open_table(SPARE).map_err(failed)?.insert((), spare).map_err(failed)?;
         transaction.commit().map_err(failed)?;
         self.spare_bytes.store(spare, Ordering::Relaxed);
-        self.snapshot()
+        Ok(())
+    }
+
+    /// Moves all pages to the start of the file, and cuts it. That gives the space of deleted records back to the cluster.
+    ///
+    /// redb does so only without readers. So the service reads a copy in memory meanwhile, which must fit.
+    fn compact(&self) -> Result<(), Failure> {
+        let (mut copy, mut bytes) = (BTreeMap::new(), 0);
+        for record in self.table()?.range::<&[u8]>(..).map_err(failed)? {
+            let (key, value) = record.map_err(failed)?;
+            bytes += key.value().len() + value.value().len() + COPY_OVERHEAD_BYTES;
+            if bytes > COPY_BYTES_MAX {
+                self.settled_bytes.store(self.spare_bytes(), Ordering::Relaxed);
+                return Ok(());
+            }
+            copy.insert(key.value().to_vec(), Bytes::copy_from_slice(value.value()));
+        }
+        let Some(base) = self.base.lock().unwrap_or_else(PoisonError::into_inner).upgrade() else {
+            return Ok(());
+        };
+        *base.write().unwrap_or_else(PoisonError::into_inner) = Records::Copied(copy);
+        let before = self.runtime.block_on(self.volume.used_bytes());
+        match self.redb.write().unwrap_or_else(PoisonError::into_inner).compact() {
+            // A check reads the database. The next commit tries again.
+            Err(CompactionError::TransactionInProgress) => return Ok(()),
+            result => drop(result.map_err(failed)?),
+        }
+        let freed = before.saturating_sub(self.runtime.block_on(self.volume.used_bytes()));
+        tracing::info!(freed, "the database is compacted");
+        let spare = self.spare_bytes().saturating_sub(freed);
+        self.spare_bytes.store(spare, Ordering::Relaxed);
+        self.settled_bytes.store(spare, Ordering::Relaxed);
+        // A compaction does not save the allocator.
+        self.write(&Changes::default())
     }
 }
 
 impl Base for Snapshot {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
-        Ok(self.0.get(key).map_err(io::Error::other)?.map(|value| Bytes::copy_from_slice(value.value())))
+        match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+            Records::Copied(copy) => Base::get(copy, key),
+            Records::Stored(table) => Ok(table
+                .get(key)
+                .map_err(io::Error::other)?
+                .map(|value| Bytes::copy_from_slice(value.value()))),
+        }
     }
 
     fn first(&self, from: &[u8]) -> io::Result<Option<(Vec<u8>, Bytes)>> {
-        let found =
-            self.0.range(from..).map_err(io::Error::other)?.next().transpose().map_err(io::Error::other)?;
-        Ok(found.map(|(key, value)| (key.value().to_vec(), Bytes::copy_from_slice(value.value()))))
+        match &*self.0.read().unwrap_or_else(PoisonError::into_inner) {
+            Records::Copied(copy) => copy.first(from),
+            Records::Stored(table) => {
+                let found = table
+                    .range(from..)
+                    .map_err(io::Error::other)?
+                    .next()
+                    .transpose()
+                    .map_err(io::Error::other)?;
+                Ok(found.map(|(key, value)| (key.value().to_vec(), Bytes::copy_from_slice(value.value()))))
+            }
+        }
     }
 }
 

@@ -19,6 +19,7 @@ use xsan_meta_gateway::{Gateway, Link, LocalServices, Place};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ObjectStore, ServiceStats};
 
+use crate::notifier::Notifier;
 use crate::problems::Problems;
 use crate::runner::{End, Runner, Surroundings};
 
@@ -95,7 +96,9 @@ impl Host {
 
     fn start(&self, store: ObjectStore, gateway: Gateway) -> Runner {
         let (link, problems, begin) = (self.link.clone(), self.problems.clone(), Instant::now());
-        let surroundings = Surroundings { nbd_socket: self.nbd_socket.clone(), link: link.clone(), gateway };
+        let notifier = Notifier::new(store.clone(), gateway.clone(), problems.clone());
+        let surroundings =
+            Surroundings { nbd_socket: self.nbd_socket.clone(), link: link.clone(), notifier, gateway };
         let (runner, opened, ended) = Runner::start(store.clone(), surroundings);
         tokio::spawn(async move {
             let (object, appointment) = (store.describe(), store.appointment);

@@ -8,6 +8,7 @@
 mod api;
 mod database;
 mod host;
+mod notifier;
 mod problems;
 mod runner;
 mod stats;

@@ -15,7 +15,7 @@ impl Problems {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `store`: the one whose service cannot run, or 0.
+    /// `store`: the one whose service cannot run or whose notifications wait, or 0.
     pub fn set(&self, store: u64, object: &str, code: Code, problem: &str) {
         let new = MetaProblem { store, code: code.number().into(), message: format!("{object}: {problem}") };
         if self.lock().insert(object.to_owned(), new.clone()).as_ref() != Some(&new) {

@@ -15,9 +15,10 @@ use xsan_meta_core::proto::{Reply, Request};
 use xsan_meta_core::{Action, Ending, Fault, Now, Service};
 use xsan_meta_gateway::{Gateway, Link};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{ObjectStore, RecordEventRequest};
+use xsan_protocol::proto::{Clocks, ObjectStore, RecordEventRequest, StoreKind};
 
 use crate::database::{Database, Snapshot};
+use crate::notifier::Notifier;
 use crate::stats::{Stats, Timed};
 use crate::volume::Volume;
 
@@ -27,6 +28,9 @@ const EVENTS_MAX: usize = 256;
 const FENCE_RETRY: Duration = Duration::from_millis(200);
 /// Interval of attempts to provision the volume while the cluster is full.
 const PROVISION_INTERVAL: Duration = Duration::from_secs(1);
+/// Intervals at which the voters are asked for their clocks: after an answer, and without one.
+const CLOCKS_INTERVAL: Duration = Duration::from_secs(60);
+const CLOCKS_RETRY: Duration = Duration::from_secs(1);
 
 /// The reason why a service has ended by itself.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +87,7 @@ enum Event {
     Probed,
     Checkpointed(Snapshot),
     Fenced(u64),
+    Clocks(Clocks),
     Check(oneshot::Sender<Result<Report, Failure>>),
     Failed(Failure),
     Stop,
@@ -93,6 +98,7 @@ pub struct Surroundings {
     pub nbd_socket: PathBuf,
     pub link: Link,
     pub gateway: Gateway,
+    pub notifier: Notifier,
 }
 
 /// A running service. It stops when this is dropped.
@@ -181,6 +187,14 @@ fn fenced_mount(store: &ObjectStore, ending: Ending) -> RecordEventRequest {
     }
 }
 
+async fn follow_clocks(link: Link, store: ObjectStore, events: mpsc::Sender<Event>) {
+    while link.catalog().appoints(&store) {
+        let is_taken =
+            link.read_clocks().await.is_ok_and(|clocks| events.send(Event::Clocks(clocks)).is_ok());
+        tokio::time::sleep(if is_taken { CLOCKS_INTERVAL } else { CLOCKS_RETRY }).await;
+    }
+}
+
 struct Driver {
     store: u64,
     surroundings: Surroundings,
@@ -203,8 +217,12 @@ impl Driver {
         let volume = Arc::new(runtime.block_on(Volume::open(&surroundings.nbd_socket, &export))?);
         let database = Arc::new(Database::open(Arc::clone(&volume), runtime.clone())?);
         let content = runtime.block_on(volume.read_ring())?;
-        let mut service = Service::recover(Box::new(database.snapshot()?), volume.ring(), &content, now())?;
+        let mut service = Service::recover(Box::new(database.base()?), volume.ring(), &content, now())?;
         service.begin(&store)?;
+        service.set_level(surroundings.link.level());
+        if store.kind() == StoreKind::Objects {
+            runtime.spawn(follow_clocks(surroundings.link.clone(), store.clone(), events.clone()));
+        }
         if store.is_snapshot() {
             volume.on_snapshot();
         }
@@ -220,6 +238,7 @@ impl Driver {
             let first = inbox.recv_timeout(service.next_turn().saturating_sub(now().boot)).ok();
             woken = Instant::now();
             service.set_budget(self.volume.budget_bytes(self.database.spare_bytes()));
+            service.set_level(self.surroundings.link.level());
             let catalog = self.surroundings.link.catalog();
             if std::mem::replace(&mut version, catalog.version) != catalog.version {
                 service
@@ -237,10 +256,11 @@ impl Driver {
                     Event::Checkpointed(snapshot) => service.on_checkpoint(Box::new(snapshot)),
                     Event::Fenced(session) => service.on_fenced(session)?,
                     Event::Check(caller) => {
-                        let snapshot = Box::new(self.database.snapshot()?);
-                        self.runtime
-                            .spawn_blocking(|| drop(caller.send(check(snapshot).map_err(Failure::from))));
+                        let database = Arc::clone(&self.database);
+                        let report = move || Ok(check(Box::new(database.snapshot()?))?);
+                        self.runtime.spawn_blocking(move || drop(caller.send(report())));
                     }
+                    Event::Clocks(clocks) => service.on_clocks(now(), clocks),
                     Event::Failed(failure) => return Err(failure),
                     Event::Stop => return Ok(End::Stopped),
                 }
@@ -287,6 +307,10 @@ impl Driver {
             Action::Zero => {
                 let _runtime = self.runtime.enter();
                 self.surroundings.gateway.zero(store);
+            }
+            Action::Notify => {
+                let _runtime = self.runtime.enter();
+                self.surroundings.notifier.wake();
             }
         }
     }

@@ -216,6 +216,11 @@ impl Volume {
         self.superblock.lock().await.file_bytes.get()
     }
 
+    /// The end of the last page of the file that was written.
+    pub async fn used_bytes(&self) -> u64 {
+        self.superblock.lock().await.used_bytes.get()
+    }
+
     /// Reads whole pages of the file.
     pub async fn read_file(&self, range: Range<u64>) -> Result<Vec<u8>, DiskError> {
         self.read(FILE_START + range.start..FILE_START + range.end).await

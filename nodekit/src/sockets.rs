@@ -116,6 +116,14 @@ impl FromStr for InheritedSocket {
     }
 }
 
+/// The bytes in the send queue of a TCP socket. This includes those that the own interface has refused.
+pub fn unacknowledged_bytes(socket: RawFd) -> io::Result<libc::c_int> {
+    let mut bytes = 0;
+    // SAFETY: the request writes one integer, and the pointer is valid for the call.
+    let result = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) };
+    if result == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

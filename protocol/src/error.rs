@@ -87,6 +87,7 @@ errors! {
     27  RepositoryUnknown   Never   "the repository is none of those that have the earlier backups" "mount the right disk, or correct --repository; to use this one too, add --new-repository once";
     28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
     29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
+    30  SourceUnreadable    Never   "objects of the other S3 server cannot be read" "check its address, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then repeat the command, which skips the objects that it has copied";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
@@ -134,7 +135,7 @@ errors! {
     206 StoreCorrupt        Never   "the store cannot be opened, because its own records are damaged" "restart the node with --force-format PATH for each device of the store, or replace the device if the error returns; meanwhile, the replicas are rebuilt on other stores";
     207 DeviceTooSmall      Never   "the device is too small for a store" "use a device or file of at least the size that the message names";
     208 FormatUnsupported   Never   "this release cannot read the format of the stored data" "start the release that wrote the data; to give up the data of a store, start the node with --force-format PATH for each of its devices";
-    209 DeviceUnusable      Never   "the node cannot open, lock or measure the device" "check that the path exists and that no other process uses the device";
+    209 DeviceUnusable      Never   "the node cannot open, lock or measure the device" "check that the path exists, that no other process uses the device, and that a file has room to be allocated in full";
     210 KeyWrong            Never   "a store is encrypted, and the node has no key that opens it" "let storage.key_command print the key of the store, and start the node again; the store is unchanged";
     211 KeyUnavailable      Never   "storage.key_command fails, or prints no usable key" "run the command as the user of the node, and correct it; a key has at least 32 random characters, in hex or base64";
     212 DeviceNeeded        Never   "the device holds data that has no other place" "follow the message; xsan-cli device list shows the devices of all nodes";
@@ -206,6 +207,10 @@ errors! {
     363 WriteUnsettled      Backoff "a node may still carry out a write of a lost connection" "close the other clients of the volume at the node that the message names, then try again";
     364 WritesUnflushed     Never   "hosts have booted, so writes that were not flushed may be lost" "open the volume again, and write all data since the last flush again";
     365 StoreDataLost       Never   "the object store or file system has lost data, because the only copy was on a node that was given up" "copy out the data that can still be read; then run xsan-cli bucket delete --lost, or xsan-cli fs delete --force";
+    366 ObjectLocked        Never   "the version has a legal hold, or a retention that has not ended" "remove the hold, or wait until the retention ends";
+    367 BucketFull          Never   "the change does not fit the quota of the bucket" "delete objects, earlier versions or unfinished uploads, or raise it with xsan-cli bucket set --quota";
+    368 BucketChanged       Never   "the settings of the bucket have changed during the request" "repeat the request";
+    369 WebhookBehind       Never   "too many notifications wait for a webhook of the bucket" "repair its server, or run xsan-cli webhook delete; xsan-cli health shows the cause";
 
     370 FileSystemNotFound  Never   "no file system has this name" "find it with xsan-cli fs list, or a snapshot with xsan-cli fs snapshot list";
     371 PathNotFound        Never   "no file or directory has this name" "list the directory and correct the name";

@@ -108,6 +108,8 @@ impl FeatureLevel {
     pub const GROUP_COUNTS: Self = Self::GUARDS;
     /// The map says since when a volume has its writers. Other changes of the map then need no flush of all groups.
     pub const WRITERS_SINCE: Self = Self::GUARDS;
+    /// Buckets have policies, ACLs, locks, quotas and notifications. Objects have keys of customers, and share their data.
+    pub const BUCKET_RULES: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

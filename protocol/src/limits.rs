@@ -74,6 +74,8 @@ pub const NEW_STORE_BYTES: u64 = 49 << 20;
 pub const BUCKETS_MAX: usize = 10_000;
 /// Maximum number of access keys.
 pub const ACCESS_KEYS_MAX: usize = 1000;
+/// Most webhooks of a cluster.
+pub const WEBHOOKS_MAX: usize = 64;
 /// Maximum number of patterns of one access key.
 pub const KEY_PATTERNS_MAX: usize = 32;
 /// Lengths of a bucket's name, in bytes. The name of an object store may be shorter.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::limits::{BUCKET_NAME_BYTES, KEY_BYTES_MAX};
 use crate::proto::{
-    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, StoreKind,
+    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, StoreKind, Webhook,
 };
 
 /// The owner with which xsan-meta opens a data volume.
@@ -69,6 +69,24 @@ pub fn bucket_name_problem(name: &str) -> Option<&'static str> {
 pub fn key_problem(key: &str) -> Option<String> {
     let is_valid = (1..=KEY_BYTES_MAX).contains(&key.len());
     (!is_valid).then(|| format!("a key has 1 to {KEY_BYTES_MAX} bytes, and this one has {}", key.len()))
+}
+
+/// Whether a header of S3, in lower case, is stored with its object.
+pub fn is_object_header(name: &str) -> bool {
+    let standard = [
+        "cache-control",
+        "content-disposition",
+        "content-encoding",
+        "content-language",
+        "content-type",
+        "expires",
+    ];
+    name.starts_with("x-amz-meta-") || standard.contains(&name) || name == "x-amz-website-redirect-location"
+}
+
+/// Whether an object may keep this ETag of another server.
+pub fn is_plain_etag(etag: &str) -> bool {
+    (1..=64).contains(&etag.len()) && etag.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
 
 /// Whether `name` matches a pattern in which `*` stands for any text.
@@ -188,6 +206,11 @@ impl Catalog {
     pub fn bucket(&self, name: &str) -> Option<&Bucket> {
         let index = self.buckets.binary_search_by(|bucket| bucket.name.as_str().cmp(name));
         index.ok().map(|index| &self.buckets[index])
+    }
+
+    /// Finds a webhook by its name.
+    pub fn webhook(&self, name: &str) -> Option<&Webhook> {
+        self.webhooks.iter().find(|webhook| webhook.name == name)
     }
 
     /// Finds an object store by its id.

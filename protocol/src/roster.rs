@@ -117,7 +117,9 @@ macro_rules! without_secret {
 
 without_secret! {
     BeatKey { run }
+    CreateKeyRequest { name, buckets, read_only }
     CreateTokenReply { expires_unix_ms }
     FetchAuthorityReply {}
     JoinRequest { name, address, control_port }
+    Webhook { name }
 }

@@ -48,10 +48,18 @@ const CRATES: &[(&str, &str, &[&str])] = &[
         "xsan_meta_gateway",
         &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit", "xsan_meta_core"],
     ),
+    ("metadata/rights", "xsan_s3_rights", &[]),
     (
         "metadata/s3",
         "xsan_s3",
-        &["xsan_protocol", "xsan_trust", "xsan_nodekit", "xsan_meta_core", "xsan_meta_gateway"],
+        &[
+            "xsan_protocol",
+            "xsan_trust",
+            "xsan_nodekit",
+            "xsan_meta_core",
+            "xsan_meta_gateway",
+            "xsan_s3_rights",
+        ],
     ),
     (
         "metadata",

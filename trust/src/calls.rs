@@ -64,12 +64,14 @@ rules! {
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
             BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey
             CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
-        Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs;
+        Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs
+            ListWebhooks;
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
             ApplyPolicyChange
             ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
             SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
-            SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice;
+            SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice
+            SetWebhook DeleteWebhook;
     }
     Raft {
         Anyone changes: Join;
@@ -84,6 +86,7 @@ rules! {
         User other: DescribeBucket ListServices DescribeFileSystem;
         Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject;
         Tenant changes: DeleteBucket;
+        Operator changes: ChangeBucket;
     }
     Files {
         Tenant other: IdentifyFileSystem DescribeFile ListDirectory GetFile PutFile SettlePut MakeDirectory
@@ -98,7 +101,7 @@ rules! {
     }
     MetaLink {
         Node other: WatchCatalog RefreshCatalog Resign FenceGateway AddBucket RemoveBucket OpenFileSnapshot
-            CloseFileSnapshot RecordEvent;
+            CloseFileSnapshot RecordEvent ReadClocks;
     }
 }
 

@@ -3,12 +3,12 @@
 //! A node shows its certificate to strangers, so that has no name of the node or the cluster.
 //! Only certificates of nodes are valid for servers, so a user cannot pose as a node.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyUsagePurpose, PublicKeyData,
+    KeyUsagePurpose, PublicKeyData, SanType,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
@@ -97,8 +97,12 @@ pub fn outlasts_rotation(present: &Authority, key: &str) -> bool {
 
 /// Makes the certificate of a node, for `hosts` and [`NODE_NAME`].
 pub(crate) fn node(key: &Key, hosts: &[String], authority: &Key, now: SystemTime) -> Vec<u8> {
-    let hosts = hosts.iter().cloned().chain([NODE_NAME.to_owned()]).collect();
-    let mut new = parameters("XSAN node", hosts, now + NODE_LIFETIME);
+    let names = hosts.iter().cloned().chain([NODE_NAME.to_owned()]).collect();
+    let mut new = parameters("XSAN node", names, now + NODE_LIFETIME);
+    // Some clients, such as pgBackRest 2.45, look for an address only among the host names.
+    let addresses = hosts.iter().filter(|host| host.parse::<Ipv4Addr>().is_ok());
+    new.subject_alt_names
+        .extend(addresses.filter_map(|host| host.as_str().try_into().ok()).map(SanType::DnsName));
     new.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     sign(&new, &key.public(), authority, now)
 }

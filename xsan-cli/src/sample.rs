@@ -107,6 +107,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             home_delay_ms: 3_600_000,
             link_trust_delay_ms: 30_000,
             group_count_delay_ms: Some(3_600_000),
+            blocks_public_access: false,
         }),
         findings: vec![
             finding(Check::NodeDown, "node node-003", "no beat for 42 s"),

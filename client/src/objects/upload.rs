@@ -16,7 +16,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_BYTES_MAX;
 use xsan_protocol::proto::put_object_request::Body;
-use xsan_protocol::proto::{DescribeBucketRequest, ObjectInfo, PutEnd, PutHead, PutObjectRequest};
+use xsan_protocol::proto::{
+    DescribeBucketRequest, ObjectInfo, PutEnd, PutHead, PutObjectRequest, S3Metadata,
+};
 
 use super::gateways::{Attempts, Failure, Service, Target};
 use super::source::{Memory, Seekable, Source, Stream};
@@ -56,7 +58,7 @@ impl Bucket {
         data: impl Into<Bytes>,
         options: &PutOptions,
     ) -> Result<ObjectInfo, ObjectError> {
-        self.upload(key, Memory { data: data.into(), position: 0 }, options).await
+        self.upload(key, Memory { data: data.into(), position: 0 }, options, None).await
     }
 
     /// Like [`Bucket::put`], with the data of a file or a similar reader, from its position to its end.
@@ -71,7 +73,7 @@ impl Bucket {
         let object = self.check(Some(key))?;
         let source = Seekable::new(reader).await;
         let source = source.map_err(|source| ObjectError::Io { object, source, uncertain: false })?;
-        self.upload(key, source, options).await
+        self.upload(key, source, options, None).await
     }
 
     /// Like [`Bucket::put`], with data that can be read only once.
@@ -83,7 +85,18 @@ impl Bucket {
         reader: impl AsyncRead + Unpin,
         options: &PutOptions,
     ) -> Result<ObjectInfo, ObjectError> {
-        self.upload(key, Stream::new(reader), options).await
+        self.upload(key, Stream::new(reader), options, None).await
+    }
+
+    /// Like [`Bucket::put_stream`], for an object of another S3 server. Below feature level 6, `metadata` is lost.
+    pub async fn put_copy(
+        &self,
+        key: &str,
+        reader: impl AsyncRead + Unpin,
+        metadata: S3Metadata,
+        options: &PutOptions,
+    ) -> Result<ObjectInfo, ObjectError> {
+        self.upload(key, Stream::new(reader), options, Some(metadata)).await
     }
 
     async fn upload(
@@ -91,6 +104,7 @@ impl Bucket {
         key: &str,
         mut source: impl Source,
         options: &PutOptions,
+        metadata: Option<S3Metadata>,
     ) -> Result<ObjectInfo, ObjectError> {
         let object = self.check(Some(key))?;
         let head = PutHead {
@@ -101,6 +115,7 @@ impl Bucket {
             content_type: options.content_type.clone(),
             request: request_number(),
             size_bytes: source.size_bytes(),
+            metadata,
         };
         if head.size_bytes.is_some_and(|size_bytes| size_bytes > OBJECT_BYTES_MAX) {
             return Err(ObjectError::refused(Code::ObjectTooLarge, &object, ""));

@@ -1,8 +1,9 @@
-//! Views of buckets, object stores and access keys.
+//! Views of buckets, object stores, access keys and webhooks.
 
 use serde::Serialize;
 use xsan_protocol::proto::{
     AccessKey, BucketStatus, BucketUsage, Conflicts, Footprint, MetaProcess, MovePlan, ObjectStoreStatus,
+    Webhook,
 };
 
 use super::cold::FootprintView;
@@ -96,6 +97,15 @@ pub struct BucketInfoView<'a> {
     pub size_bytes: Option<u64>,
     pub upload_count: Option<u64>,
     pub versioning: Option<&'a str>,
+    /// Earlier versions, without delete markers.
+    pub earlier_count: Option<u64>,
+    pub earlier_bytes: Option<u64>,
+    pub upload_bytes: Option<u64>,
+    /// For the sum of the three sizes. Also `None` if it has none.
+    pub quota_bytes: Option<u64>,
+    pub is_public: Option<bool>,
+    pub has_access_policy: Option<bool>,
+    pub has_object_lock: Option<bool>,
     /// Of its whole store.
     pub footprint: Option<FootprintView>,
 }
@@ -109,6 +119,13 @@ impl<'a> BucketInfoView<'a> {
             size_bytes: usage.map(|usage| usage.size_bytes),
             upload_count: usage.map(|usage| usage.upload_count),
             versioning: usage.map(|usage| usage.versioning.as_str()),
+            earlier_count: usage.map(|usage| usage.earlier_count),
+            earlier_bytes: usage.map(|usage| usage.earlier_bytes),
+            upload_bytes: usage.map(|usage| usage.upload_bytes),
+            quota_bytes: usage.map(|usage| usage.quota_bytes).filter(|bytes| *bytes > 0),
+            is_public: usage.map(|usage| usage.is_public),
+            has_access_policy: usage.map(|usage| usage.has_access_policy),
+            has_object_lock: usage.map(|usage| usage.has_object_lock),
             footprint: footprint.map(FootprintView::of),
         }
     }
@@ -120,6 +137,7 @@ pub struct KeyView<'a> {
     pub name: &'a str,
     pub access_key: &'a str,
     pub buckets: &'a [String],
+    pub read_only: bool,
     pub created_unix_ms: u64,
 }
 
@@ -127,7 +145,13 @@ impl<'a> KeyView<'a> {
     /// Creates the view.
     pub fn of(key: &'a AccessKey) -> Self {
         let created_unix_ms = key.created_unix_ms;
-        Self { name: &key.name, access_key: &key.access_key, buckets: &key.buckets, created_unix_ms }
+        Self {
+            name: &key.name,
+            access_key: &key.access_key,
+            buckets: &key.buckets,
+            read_only: key.read_only,
+            created_unix_ms,
+        }
     }
 }
 
@@ -148,5 +172,25 @@ impl<'a> NewKeyView<'a> {
         let endpoint = gateway
             .map(|one| format!("{}://{}", if one.s3_has_tls { "https" } else { "http" }, one.s3_address));
         Self { key: KeyView::of(key), secret_key: &key.secret_key, endpoint }
+    }
+}
+
+/// A webhook, without its token.
+#[derive(Clone, Debug, Serialize)]
+pub struct WebhookView<'a> {
+    pub name: &'a str,
+    pub url: &'a str,
+    /// Its name in the notification rules of a bucket.
+    pub arn: String,
+}
+
+impl<'a> WebhookView<'a> {
+    /// Creates the view.
+    pub fn of(webhook: &'a Webhook) -> Self {
+        Self {
+            name: &webhook.name,
+            url: &webhook.url,
+            arn: format!("arn:xsan:sqs::{}:webhook", webhook.name),
+        }
     }
 }

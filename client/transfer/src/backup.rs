@@ -16,7 +16,7 @@ mod point;
 mod prune;
 mod repository;
 mod restore;
-mod s3;
+pub(crate) mod s3;
 mod source;
 
 use std::time::SystemTime;

@@ -43,6 +43,9 @@ pub enum TransferError {
     /// `repository` is a text such as `repository /mnt/backups`.
     #[error("{repository}: {source}")]
     Repository { repository: String, source: RepositoryError },
+    /// `bucket` is a text such as `bucket s3://old`.
+    #[error("{bucket}: {source}")]
+    Source { bucket: String, source: io::Error },
     #[error(transparent)]
     Image(#[from] ImageError),
     /// A file with changes of a volume has a problem.
@@ -109,6 +112,7 @@ impl TransferError {
             Self::Unfinished { cause, .. } | Self::ChainBroken { cause, .. } => cause.code(),
             Self::Backup(error) => error.code(),
             Self::Repository { source, .. } => source.code(),
+            Self::Source { .. } => Code::SourceUnreadable,
             Self::Image(error) => error.code(),
             Self::Changes { source: ChangesError::Io(error), .. } => match error.kind() {
                 io::ErrorKind::AlreadyExists => Code::AlreadyExists,
@@ -130,7 +134,9 @@ impl TransferError {
             | Self::Unfinished { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
             Self::Backup(error) => error.object(),
-            Self::Repository { repository, .. } => repository.clone(),
+            Self::Repository { repository: object, .. } | Self::Source { bucket: object, .. } => {
+                object.clone()
+            }
             Self::Image(error) => error.object(),
             Self::Changes { path, .. } => format!("file {path}"),
             Self::OtherBase { snapshot, .. } | Self::ChainBroken { snapshot, .. } => {

@@ -3,6 +3,7 @@
 //! - [`backup`] keeps incremental backups in a directory or an S3 bucket, and restores them.
 //! - [`image`] imports and exports disk images.
 //! - [`diff`] finds the changes between two snapshots, writes them to a file, and applies them to a copy.
+//! - [`sync`] copies a bucket from another S3 server.
 //!
 //! Each call takes a client of the SDK, a [`Monitor`] and its options. It returns a report or a [`TransferError`].
 //! The monitor passes progress and notices to an [`Observer`], which can also cancel the work.
@@ -47,6 +48,7 @@ mod location;
 mod monitor;
 pub mod partial;
 mod properties;
+pub mod sync;
 mod writer;
 
 pub use error::{Left, TransferError};

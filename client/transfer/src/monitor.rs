@@ -45,6 +45,7 @@ pub enum Stage {
     Restore,
     Import,
     Export,
+    Sync,
 }
 
 /// `done` of `total`, in any unit. If the total is unknown, `done` counts bytes.

@@ -179,6 +179,12 @@ calls! {
         => |node, _| buckets::list_keys(node).await;
     delete_key(DeleteKeyRequest) -> DeleteKeyReply, needs BUCKETS buckets::WHAT
         => |node, r| buckets::delete_key(node, r.name).await;
+    set_webhook(Webhook) -> ListWebhooksReply, needs BUCKET_RULES buckets::WEBHOOKS
+        => |node, r| buckets::set_webhook(node, r).await;
+    list_webhooks(ListWebhooksRequest) -> ListWebhooksReply, needs BUCKET_RULES buckets::WEBHOOKS
+        => |node, _| buckets::list_webhooks(node).await;
+    delete_webhook(DeleteWebhookRequest) -> ListWebhooksReply, needs BUCKET_RULES buckets::WEBHOOKS
+        => |node, r| buckets::delete_webhook(node, r).await;
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply

@@ -67,6 +67,9 @@ pub async fn change_settings(
     if request.home_delay_ms.is_some() {
         check_level(&state, FeatureLevel::HOMES, "home-delay can be set")?;
     }
+    if request.blocks_public_access.is_some() {
+        check_level(&state, FeatureLevel::BUCKET_RULES, "public-access can be set")?;
+    }
     let interval = request.down_out_interval_ms;
     let change = SettingsChange {
         down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
@@ -82,6 +85,9 @@ pub async fn change_settings(
         fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
     };
     context.propose(Command::ChangeSettings(change.into())).await?;
+    if let Some(is_blocked) = request.blocks_public_access {
+        context.propose(Command::BlockPublicAccess(proto::command::BlockPublicAccess { is_blocked })).await?;
+    }
     Ok(status::settings(&context.handle.state()))
 }
 

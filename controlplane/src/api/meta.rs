@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
@@ -41,14 +42,25 @@ pub async fn serve(listener: UnixListener, context: Context) {
     }
 }
 
-fn newer_than(state: &ClusterState, known: u64) -> Response<WatchCatalogReply> {
-    Response::new(WatchCatalogReply {
-        catalog: (state.catalog().version > known).then(|| state.catalog().clone()),
-        feature_level: state.feature_level().number(),
-    })
+/// Returns the times that most of `voter_count` voters have reached, and have not passed.
+fn agreed(mut times: Vec<u64>, voter_count: usize) -> Option<proto::Clocks> {
+    times.sort_unstable();
+    let unpassed_unix_ms = *times.get(voter_count / 2)?;
+    Some(proto::Clocks { reached_unix_ms: times[times.len() - 1 - voter_count / 2], unpassed_unix_ms })
 }
 
 impl Context {
+    fn newer_than(&self, state: &ClusterState, known: u64) -> Response<WatchCatalogReply> {
+        let encrypted = state.catalog().stores.iter().filter(|store| state.is_encrypted(store));
+        let has_lease = self.link.watch_lease().borrow().is_some_and(|until| crate::clock::now() < until);
+        Response::new(WatchCatalogReply {
+            catalog: (state.catalog().version > known).then(|| state.catalog().clone()),
+            feature_level: state.feature_level().number(),
+            encrypted_stores: encrypted.map(|store| store.id).collect(),
+            is_out_of_service: !has_lease || state.is_in_maintenance(self.handle.node()),
+        })
+    }
+
     async fn commit(&self, command: Command) -> Answer<MetaLinkReply> {
         self.handle.propose_and_apply(command).await.map_err(ApiError::from)?;
         Ok(Response::new(MetaLinkReply {}))
@@ -67,7 +79,7 @@ impl MetaLink for Context {
         let mut state = self.handle.watch_state();
         // The process reports again after the answer, with or without news.
         let _ = timeout(META_REPORT_INTERVAL, state.wait_for(|state| state.catalog().version > known)).await;
-        Ok(newer_than(&self.handle.state(), known))
+        Ok(self.newer_than(&self.handle.state(), known))
     }
 
     async fn refresh_catalog(
@@ -84,7 +96,19 @@ impl MetaLink for Context {
         };
         let state =
             timeout(REFRESH_WAIT, newest).await.map_err(|_| ApiError::Raft(ProposeError::NoQuorum))?;
-        Ok(newer_than(&state, request.into_inner().known))
+        Ok(self.newer_than(&state, request.into_inner().known))
+    }
+
+    async fn read_clocks(&self, _: Request<proto::ReadClocksRequest>) -> Answer<proto::Clocks> {
+        let state = self.handle.state();
+        let voters = Vec::from_iter(state.map().nodes.values().filter(|node| node.voter));
+        let answers = join_all(voters.iter().map(|node| fan_out::status(self, node))).await;
+        // Older releases send no time.
+        let times =
+            answers.into_iter().flatten().map(|status| status.unix_ms).filter(|unix_ms| *unix_ms != 0);
+        Ok(Response::new(
+            agreed(times.collect(), voters.len()).ok_or(ApiError::Raft(ProposeError::NoQuorum))?,
+        ))
     }
 
     async fn resign(&self, request: Request<proto::ResignRequest>) -> Answer<MetaLinkReply> {
@@ -122,5 +146,21 @@ impl MetaLink for Context {
 
     async fn close_file_snapshot(&self, request: Request<proto::ResignRequest>) -> Answer<MetaLinkReply> {
         self.commit(Command::CloseFileSnapshot(request.into_inner())).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_wrong_clock_moves_neither_bound_to_the_unsafe_side() {
+        let bounds = |times: &[u64], count| {
+            agreed(times.to_vec(), count).map(|all| (all.reached_unix_ms, all.unpassed_unix_ms))
+        };
+        assert_eq!(bounds(&[900, 50, 51], 3), Some((51, 51)));
+        assert_eq!(bounds(&[900, 50], 3), Some((50, 900)));
+        assert_eq!(bounds(&[1, 50, 51], 5), Some((1, 51)));
+        assert_eq!([bounds(&[900], 3), bounds(&[50], 1)], [None, Some((50, 50))]);
     }
 }

@@ -154,7 +154,7 @@ requests! {
     PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
-    CheckNetworkRequest
+    CheckNetworkRequest Webhook ListWebhooksRequest DeleteWebhookRequest
     PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest ApplyPolicyChangeRequest
         => |_, _| Err("make this call".to_owned());
 }
@@ -238,7 +238,7 @@ replies! {
     EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply
         => |_, _| ();
     // No request of a tenant leads to these.
-    CheckNetworkReply
+    CheckNetworkReply ListWebhooksReply
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
     DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
     SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings

@@ -244,6 +244,7 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         home_delay_ms: milliseconds(settings.home_delay),
         link_trust_delay_ms: milliseconds(settings.link_trust_delay),
         group_count_delay_ms: Some(milliseconds(settings.group_count_delay)),
+        blocks_public_access: state.catalog().blocks_public_access,
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }

@@ -5,7 +5,7 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use xsan_control_core::links::prober::Outcome;
 use xsan_control_core::timing::PROBE_WAIT;
+use xsan_nodekit::sockets::unacknowledged_bytes;
 use xsan_protocol::probe::{BYTES_MAX, END, GREETING};
 use xsan_protocol::proto::LinkFault;
 
@@ -73,14 +74,6 @@ async fn exchange(mut stream: TcpStream) -> io::Result<Measured> {
         _ => Outcome::Passed,
     };
     Ok(Measured { outcome, round_trip_us: info.tcpi_rtt.max(1), packet_bytes })
-}
-
-/// This includes bytes that the own interface has refused. `tcp_info` counts those as not sent yet.
-fn unacknowledged_bytes(socket: RawFd) -> io::Result<libc::c_int> {
-    let mut bytes = 0;
-    // SAFETY: the request writes one integer, and the pointer is valid for the call.
-    let result = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) };
-    if result == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
 }
 
 fn info(stream: &TcpStream) -> io::Result<libc::tcp_info> {

@@ -61,6 +61,10 @@ calls! {
     GetBucket -> Bucket(BucketState), false;
     Configure -> Done(Done), true;
     CloseBucket -> Done(Done), true;
+    Share -> Stored(Stored), true;
+    Amend -> Stored(Stored), true;
+    ListNotices -> Notices(Notices), false;
+    DropNotices -> Done(Done), true;
     FindName -> Inode(Inode), false;
     GetInode -> Inode(Inode), false;
     MakeName -> Inode(Inode), true;

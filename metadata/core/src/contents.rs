@@ -1,19 +1,20 @@
 //! The data of values and uploads. A content has an id and numbered parts.
 //!
+//! Copies of a value share its content, which is deleted with the last of them.
 //! A deleted content becomes garbage, because gateways may still read it.
 //! Its extents become dirty once every session has confirmed the deletion, and none has pinned the content.
 
 use xsan_protocol::error::Code;
 
 use crate::error::{Fault, Stop};
-use crate::keys::{self, GARBAGE};
+use crate::keys::{self, GARBAGE, USERS};
 use crate::limits::{INLINE_BYTES_MAX, PAGE, PART_BYTES_MAX, PART_EXTENTS_MAX, RECLAIM_STEPS};
 use crate::proto::{Garbage, GetPart, Part, PartIndex, Refusal, Value};
 use crate::space;
 use crate::tables::Transaction;
 
-/// Stores a part, whose extents the session has written. Discards an earlier part with this number.
-pub fn put_part(txn: &mut Transaction, session: u64, content: u64, part: &Part) -> Result<(), Stop> {
+/// Stores a part, whose extents the session has written. Discards an earlier part with this number, and returns its size.
+pub fn put_part(txn: &mut Transaction, session: u64, content: u64, part: &Part) -> Result<u64, Stop> {
     let bytes = part.extents.iter().fold(0u64, |sum, extent| sum.saturating_add(extent.length));
     let is_whole = match part.inline.len() {
         0 => part.size_bytes <= PART_BYTES_MAX && bytes == part.size_bytes.next_multiple_of(PAGE),
@@ -25,11 +26,10 @@ pub fn put_part(txn: &mut Transaction, session: u64, content: u64, part: &Part) 
     }
     space::take(txn, session, &part.extents)?;
     // No reader knows the parts of an upload.
-    if let Some(earlier) = txn.get::<Part>(&keys::part(content, part.number))? {
-        earlier.extents.iter().try_for_each(|extent| space::discard(txn, *extent))?;
-    }
+    let earlier = txn.get::<Part>(&keys::part(content, part.number))?.unwrap_or_default();
+    earlier.extents.iter().try_for_each(|extent| space::discard(txn, *extent))?;
     txn.put(keys::part(content, part.number), part);
-    Ok(())
+    Ok(earlier.size_bytes)
 }
 
 pub fn get_part(txn: &Transaction, wanted: &GetPart) -> Result<Part, Stop> {
@@ -38,14 +38,33 @@ pub fn get_part(txn: &Transaction, wanted: &GetPart) -> Result<Part, Stop> {
     Ok(txn.get(&keys::part(wanted.content, wanted.number))?.ok_or_else(missing)?)
 }
 
-/// Deletes the content of a value that is gone.
-pub fn delete(txn: &mut Transaction, value: &Value) {
+/// Adds a user to a content. Returns `false` if the content is deleted.
+pub fn share(txn: &mut Transaction, content: u64) -> Result<bool, Fault> {
+    let garbage = txn.get::<Garbage>(&keys::with(GARBAGE, content))?;
+    if garbage.is_some_and(|garbage| !garbage.only_unlisted)
+        || txn.first_key(&keys::parts(content), &[])?.is_none()
+    {
+        return Ok(false);
+    }
+    let users = txn.number(&keys::with(USERS, content))?.unwrap_or(1);
+    txn.put_number(keys::with(USERS, content), users + 1);
+    Ok(true)
+}
+
+/// Deletes the content of a value that is gone, unless others use it.
+pub fn delete(txn: &mut Transaction, value: &Value) -> Result<(), Fault> {
     if value.part_count == 0 && (1..=INLINE_BYTES_MAX as u64).contains(&value.size_bytes) {
         // Its readers have got the data with their lookup.
         txn.delete(keys::part(value.content, 1));
     } else if value.content != 0 {
-        mark_garbage(txn, value.content, false);
+        let place = keys::with(USERS, value.content);
+        match txn.number(&place)? {
+            None => mark_garbage(txn, value.content, false),
+            Some(..=2) => txn.delete(place),
+            Some(users) => txn.put_number(place, users - 1),
+        }
     }
+    Ok(())
 }
 
 pub fn mark_garbage(txn: &mut Transaction, content: u64, only_unlisted: bool) {

@@ -19,6 +19,11 @@ pub const DONE_BELOW: &[u8] = b"a";
 pub const RESULTS: &[u8] = b"r";
 pub const PARTS: &[u8] = b"c";
 pub const INDEXES: &[u8] = b"i";
+/// The number of values that use a content, if there are several.
+pub const USERS: &[u8] = b"R";
+pub const TALLY: &[u8] = b"T";
+pub const QUEUES: &[u8] = b"m";
+pub const NOTICES: &[u8] = b"e";
 pub const COUNTS: &[u8] = b"n";
 pub const INODES: &[u8] = b"I";
 pub const NAMES: &[u8] = b"N";
@@ -98,6 +103,14 @@ pub fn index(content: u64) -> Key {
 
 pub fn counts(bucket: u64) -> Key {
     with(COUNTS, bucket)
+}
+
+pub fn queue(webhook: &str) -> Key {
+    [QUEUES, webhook.as_bytes()].concat()
+}
+
+pub fn notice(webhook: &str, number: u64) -> Key {
+    with(&[NOTICES, webhook.as_bytes(), &[0]].concat(), number)
 }
 
 pub fn inode(id: u64) -> Key {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+/// The milliseconds of a day.
+pub const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The unit of extents, in bytes.
 pub const PAGE: u64 = xsan_protocol::units::PAGE_SIZE as u64;
 /// A put of up to this many bytes is stored in the database.
@@ -28,6 +30,8 @@ pub const DELETIONS_MAX: usize = 100;
 pub const ATTRIBUTES_BYTES_MAX: usize = 24 << 10;
 /// Most bytes of the encoded settings of a bucket.
 pub const SETTINGS_BYTES_MAX: usize = 512 << 10;
+/// Most notices that wait for one webhook in one object store.
+pub const NOTICES_MAX: u64 = 100_000;
 
 /// Largest file.
 pub const FILE_BYTES_MAX: u64 = 1 << 50;

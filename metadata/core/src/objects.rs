@@ -5,12 +5,17 @@
 mod condition;
 pub mod expiry;
 mod listing;
+mod locks;
+pub mod notices;
+pub mod tally;
 mod uploads;
 mod values;
 
 use prost::Message;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::objects::key_problem;
+use xsan_protocol::proto::Clocks;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, BUCKETS, Named};
@@ -26,6 +31,15 @@ pub struct Origin {
     pub session: u64,
     pub node: u32,
     pub unix_ms: u64,
+    pub cluster: Cluster,
+}
+
+/// The facts about its cluster that a service needs.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cluster {
+    pub level: FeatureLevel,
+    /// The present time by the clocks of the voters. `None`: they have not answered yet.
+    pub clocks: Option<Clocks>,
 }
 
 /// A bucket during one transaction.
@@ -47,15 +61,20 @@ pub fn execute(
     if bucket.record.is_closed {
         return Err(Refusal::new(Code::BucketNotFound, bucket.object()).into());
     }
+    if name.revision.is_some_and(|revision| revision != bucket.record.revision) {
+        return Err(Refusal::new(Code::BucketChanged, bucket.object()).into());
+    }
     let done = |()| Answer::Done(Done {});
     match asked {
-        Asked::Put(put) => bucket.put(txn, put).map(Answer::Stored),
+        Asked::Put(put) => bucket.within_quota(txn, |txn| bucket.put(txn, put)).map(Answer::Stored),
+        Asked::Share(share) => bucket.within_quota(txn, |txn| bucket.share(txn, share)).map(Answer::Stored),
+        Asked::Amend(amend) => bucket.amend(txn, amend).map(Answer::Stored),
         Asked::Delete(delete) => bucket.delete(txn, delete).map(Answer::Deleted),
         Asked::LookUp(wanted) => bucket.look_up(txn, wanted).map(Answer::Found),
         Asked::List(list) => Ok(Answer::Page(bucket.list(txn, list)?)),
         Asked::SetTags(set) => bucket.set_tags(txn, set).map(Answer::Stored),
         Asked::BeginUpload(begin) => bucket.begin_upload(txn, begin).map(Answer::Upload),
-        Asked::PutPart(put) => bucket.put_part(txn, put).map(done),
+        Asked::PutPart(put) => bucket.within_quota(txn, |txn| bucket.put_part(txn, put)).map(done),
         Asked::CompleteUpload(complete) => bucket.complete_upload(txn, complete).map(Answer::Stored),
         Asked::AbortUpload(abort) => bucket.abort_upload(txn, &abort.key, abort.upload).map(done),
         Asked::ListParts(list) => bucket.list_parts(txn, list).map(Answer::Parts),
@@ -65,6 +84,13 @@ pub fn execute(
         Asked::Configure(change) => bucket.configure(txn, change).map(done),
         Asked::CloseBucket(_) => bucket.close(txn).map(done),
         _ => unreachable!("the service handles the calls of sessions"),
+    }
+}
+
+impl Counts {
+    /// The bytes that count towards the quota.
+    pub const fn used_bytes(&self) -> u64 {
+        self.bytes + self.upload_bytes
     }
 }
 
@@ -101,6 +127,28 @@ impl Bucket<'_> {
         Ok(result)
     }
 
+    /// Whether earlier versions and uploads are counted. An older release would not keep these counts right.
+    fn counts_all(&self) -> bool {
+        self.origin.cluster.level >= FeatureLevel::BUCKET_RULES
+    }
+
+    /// Makes a change, and refuses it if it has raised the bucket's size above the quota.
+    fn within_quota<T>(
+        &self,
+        txn: &mut Transaction,
+        change: impl FnOnce(&mut Transaction) -> Result<T, Stop>,
+    ) -> Result<T, Stop> {
+        if self.record.quota_bytes == 0 {
+            return change(txn);
+        }
+        let limit = self.counts(txn)?.used_bytes().max(self.record.quota_bytes);
+        let result = change(txn)?;
+        if self.counts(txn)?.used_bytes() > limit {
+            return Err(Refusal::new(Code::BucketFull, self.object()).into());
+        }
+        Ok(result)
+    }
+
     fn configure(&mut self, txn: &mut Transaction, change: &Configure) -> Result<(), Stop> {
         let object = self.object();
         let invalid = |code, reason| Stop::from(Refusal::because(code, &object, reason));
@@ -117,6 +165,15 @@ impl Bucket<'_> {
             Some(versioning) => self.record.set_versioning(versioning),
             None => {}
         }
+        self.record.lock = change.lock.or(self.record.lock);
+        if self.record.lock.is_some() && self.record.versioning() != Versioning::Enabled {
+            return Err(invalid(Code::InvalidArgument, "object lock needs versioning"));
+        }
+        self.record.quota_bytes = change.quota_bytes.unwrap_or(self.record.quota_bytes);
+        if let Some(new) = &change.notices {
+            self.record.notices = Some(new.clone());
+        }
+        self.record.revision = txn.position();
         match &change.text {
             Some(text) => self.record.documents.insert(change.document.clone(), text.clone()),
             None => self.record.documents.remove(&change.document),

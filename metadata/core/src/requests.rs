@@ -5,7 +5,7 @@ use std::time::Duration;
 use xsan_protocol::error::Code;
 
 use crate::error::{Fault, Stop};
-use crate::objects::{self, Origin};
+use crate::objects::{self, Cluster, Origin, notices};
 use crate::proto::allocate::Purpose;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
@@ -20,6 +20,7 @@ pub struct Terms {
     /// The time of its arrival, by the clock that never jumps.
     pub arrived: Duration,
     pub unix_ms: u64,
+    pub cluster: Cluster,
     pub room: Room,
     /// The limit for its changes.
     pub bytes_max: usize,
@@ -50,7 +51,7 @@ pub fn execute(
     terms: Terms,
     request: &Request,
 ) -> Result<Option<Answer>, Fault> {
-    let Terms { arrived, unix_ms, room, bytes_max, may_wait, is_read_only } = terms;
+    let Terms { arrived, unix_ms, cluster, room, bytes_max, may_wait, is_read_only } = terms;
     let refused = |refusal| Ok(Some(Answer::Refusal(refusal)));
     let Some(asked) = &request.body else { return refused(Refusal::new(Code::Unsupported, "request")) };
     if let Asked::OpenSession(open) = asked {
@@ -59,7 +60,7 @@ pub fn execute(
         })));
     }
     let origin = match sessions.hear(request.session, arrived) {
-        Ok(node) => Origin { session: request.session, node, unix_ms },
+        Ok(node) => Origin { session: request.session, node, unix_ms, cluster },
         Err(refusal) => return refused(refusal),
     };
     if asked.needs_number() {
@@ -85,7 +86,9 @@ pub fn execute(
         Err(Stop::Failed(fault)) => return Err(fault),
         Err(Stop::Refused(refusal)) => {
             txn.roll_back();
-            let release = Release { dirty: asked.extents(), zeroed: Vec::new() };
+            // After a change of the bucket, the gateway sends the same extents again.
+            let dirty = if refusal.reason() == Code::BucketChanged { Vec::new() } else { asked.extents() };
+            let release = Release { dirty, zeroed: Vec::new() };
             match space::release(txn, origin.session, &release) {
                 Ok(()) => {}
                 Err(Stop::Refused(_)) => txn.roll_back(),
@@ -136,6 +139,8 @@ fn dispatch(
         Asked::Allocate(wanted) => {
             return Ok(Answer::Extents(Extents { extents: space::allocate(txn, origin.session, wanted)? }));
         }
+        Asked::ListNotices(list) => return Ok(Answer::Notices(notices::list(txn, list)?)),
+        Asked::DropNotices(dropped) => notices::drop(txn, dropped)?,
         Asked::GetPart(wanted) => return contents::get_part(txn, wanted).map(Answer::Part),
         _ => {
             let about_files =
@@ -162,6 +167,8 @@ impl Asked {
                 | Self::CloseSession(_)
                 | Self::Allocate(_)
                 | Self::Release(_)
+                | Self::ListNotices(_)
+                | Self::DropNotices(_)
         )
     }
 
@@ -191,7 +198,7 @@ impl Asked {
             Self::Put(_) | Self::PutPart(_) | Self::BeginUpload(_) | Self::MakeName(_) | Self::Link(_) => {
                 true
             }
-            Self::MakeUnnamed(_) | Self::RenameOver(_) => true,
+            Self::Share(_) | Self::MakeUnnamed(_) | Self::RenameOver(_) => true,
             Self::SetAttribute(set) => set.value.is_some(),
             Self::Publish(publish) => publish.inline.is_some() || !publish.extents.is_empty(),
             _ => false,

@@ -17,14 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto::{ObjectStore, StoreKind};
+use xsan_protocol::proto::{Clocks, ObjectStore, StoreKind};
 
 use crate::error::{Fault, Stop};
 use crate::keys::Key;
 use crate::limits::{CHECKPOINT_INTERVAL, LEASE, PARKED_MAX, SNAPSHOT_UNUSED_MAX, TAKEOVER_WAIT, TICK};
 use crate::log::{Log, Piece, Ring};
 use crate::objects::expiry::Sweep;
+use crate::objects::{Cluster, Origin, notices, tally};
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
 use crate::proto::{self, Reply, Request};
@@ -70,6 +72,8 @@ pub enum Action<C> {
     Fence(Ending),
     /// Let a gateway ask for extents to zero.
     Zero,
+    /// Deliver the notices that wait.
+    Notify,
 }
 
 struct Waiting<C> {
@@ -104,6 +108,10 @@ pub struct Service<C> {
     checkpoint: (Duration, u64),
     budget_bytes: u64,
     runs: BTreeMap<u32, u64>,
+    level: FeatureLevel,
+    /// The last answer of the voters, and the time of its arrival.
+    clocks: Option<(Clocks, Duration)>,
+    has_buckets: bool,
     last_tick: Duration,
     /// The end of the last time that has not counted as silence.
     paused_until: Duration,
@@ -140,6 +148,9 @@ impl<C> Service<C> {
             checkpoint: (now, checkpoint.log_offset),
             budget_bytes: u64::MAX,
             runs: BTreeMap::new(),
+            level: FeatureLevel::FIRST,
+            clocks: None,
+            has_buckets: true,
             last_tick: now,
             paused_until: now,
             reclaim: (serves_from, None, None),
@@ -152,6 +163,7 @@ impl<C> Service<C> {
     /// Tells the service its object store, before the first request. That of a snapshot refuses all changes.
     pub fn begin(&mut self, object_store: &ObjectStore) -> Result<(), Fault> {
         self.snapshot_used = object_store.is_snapshot().then_some(self.serves_from);
+        self.has_buckets = object_store.kind() == StoreKind::Objects;
         if object_store.kind() == StoreKind::Files {
             let created = Duration::from_millis(object_store.created_unix_ms).into();
             self.change(|txn, _| {
@@ -183,6 +195,27 @@ impl<C> Service<C> {
         self.runs = runs;
     }
 
+    /// Sets the feature level of the cluster. It must not be lower than the one that an earlier service had.
+    pub const fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
+    }
+
+    /// Takes the wall clocks of the voters, by which retentions end.
+    pub const fn on_clocks(&mut self, now: Now, clocks: Clocks) {
+        self.clocks = Some((clocks, now.boot));
+    }
+
+    fn cluster(&self, now: Now) -> Cluster {
+        let clocks = self.clocks.map(|(clocks, read)| {
+            let ms = now.boot.saturating_sub(read).as_millis() as u64;
+            Clocks {
+                reached_unix_ms: clocks.reached_unix_ms + ms,
+                unpassed_unix_ms: clocks.unpassed_unix_ms + ms,
+            }
+        });
+        Cluster { level: self.level, clocks }
+    }
+
     fn room(&self) -> Room {
         match self.budget_bytes {
             _ if self.log.is_overloaded() => Room::Overloaded,
@@ -205,7 +238,15 @@ impl<C> Service<C> {
         let (mut txn, bytes_max) = (self.tables.begin(), self.log.change_bytes_max());
         let may_wait = now.boot < arrived + PARKED_MAX;
         let (unix_ms, is_read_only) = (now.unix_ms, self.snapshot_used.is_some());
-        let terms = Terms { arrived, unix_ms, room: self.room(), bytes_max, may_wait, is_read_only };
+        let terms = Terms {
+            arrived,
+            unix_ms,
+            cluster: self.cluster(now),
+            room: self.room(),
+            bytes_max,
+            may_wait,
+            is_read_only,
+        };
         let Some(answer) = execute(&mut txn, &mut self.sessions, terms, &request)? else {
             self.parked.push(Parked { caller, request, arrived });
             return Ok(());
@@ -357,7 +398,8 @@ impl<C> Service<C> {
         }
         if now.boot >= self.sweep.0 {
             let sweep = std::mem::take(&mut self.sweep.1);
-            let next = self.change(|txn, _| match sweep.step(txn, now.unix_ms) {
+            let origin = Origin { unix_ms: now.unix_ms, cluster: self.cluster(now), ..Origin::default() };
+            let next = self.change(|txn, _| match sweep.step(txn, origin) {
                 Ok(next) => Ok(next),
                 Err(Stop::Failed(fault)) => Err(fault),
                 Err(Stop::Refused(_)) => Err(Fault::Record { kind: 'o' }),
@@ -381,7 +423,12 @@ impl<C> Service<C> {
             let file = file.map(|from| files::reclaim::step(txn, sessions, from)).transpose()?.flatten();
             Ok((content, file, files::counting::step(txn)?, space::has_dirty(txn)?))
         })?;
-        let goes_on = content.is_some() || file.is_some() || is_counting && self.room() == Room::Free;
+        let has_room = self.room() == Room::Free;
+        let may_tally = has_room && self.has_buckets && self.level >= FeatureLevel::BUCKET_RULES;
+        let (tallies, has_notices) =
+            self.change(|txn, _| Ok((may_tally && tally::step(txn)?, notices::are_waiting(txn)?)))?;
+        self.actions.extend(has_notices.then_some(Action::Notify));
+        let goes_on = content.is_some() || file.is_some() || is_counting && has_room || tallies;
         let pause = if goes_on { STEP_PAUSE } else { RECLAIM_INTERVAL };
         self.reclaim = (now.boot + pause, content, file);
         self.actions.extend(has_dirty.then_some(Action::Zero));

@@ -21,7 +21,7 @@ use xsan_protocol::units::UNIT_SIZE;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, DIRTY, FREE_LARGE, FREE_SMALL, SPACE_END};
-use crate::limits::{ALLOCATION_BYTES_MAX, EXTENTS_MAX, LARGE_BYTES, PAGE};
+use crate::limits::{ALLOCATION_BYTES_MAX, EXTENTS_MAX, LARGE_BYTES, PAGE, RECLAIM_STEPS};
 use crate::proto::allocate::Purpose;
 use crate::proto::{Allocate, Extent, Number, Refusal, Release};
 use crate::tables::Transaction;
@@ -153,6 +153,7 @@ pub fn allocate(txn: &mut Transaction, session: u64, wanted: &Allocate) -> Resul
         Purpose::Small => (&[FREE_SMALL, FREE_LARGE], PAGE),
         Purpose::Large => (&[FREE_LARGE], UNIT_SIZE as u64),
         Purpose::Zeroing => (&[DIRTY], PAGE),
+        Purpose::Gaps => (&[], PAGE),
     };
     let mut missing = wanted.bytes.clamp(step, ALLOCATION_BYTES_MAX).next_multiple_of(step);
     let mut ranges = Vec::new();
@@ -169,6 +170,8 @@ pub fn allocate(txn: &mut Transaction, session: u64, wanted: &Allocate) -> Resul
     }
     if wanted.purpose() == Purpose::Zeroing {
         add_free_rest_of_units(txn, &mut ranges)?;
+    } else if wanted.purpose() == Purpose::Gaps {
+        ranges = take_gaps(txn, missing)?;
     } else if missing > 0 && ranges.len() < EXTENTS_MAX {
         let unused = txn.number(SPACE_END)?.unwrap_or(0);
         let start = unused.next_multiple_of(step);
@@ -189,6 +192,26 @@ pub fn allocate(txn: &mut Transaction, session: u64, wanted: &Allocate) -> Resul
     let owned = keys::owned(session);
     extents.iter().try_for_each(|extent| add(txn, &owned, extent.offset..extent.end()))?;
     Ok(extents)
+}
+
+/// Takes up to `missing` bytes of the free pages whose units have other pages in use.
+fn take_gaps(txn: &mut Transaction, mut missing: u64) -> Result<Vec<Range<u64>>, Fault> {
+    let (unit, mut gaps, mut visits) = (UNIT_SIZE as u64, Vec::new(), 0);
+    for table in [FREE_SMALL, FREE_LARGE] {
+        let mut address = 0;
+        while missing > 0 && gaps.len() < EXTENTS_MAX && visits < RECLAIM_STEPS {
+            let Some(range) = first(txn, table, address)? else { break };
+            let head = range.start..range.start.next_multiple_of(unit).min(range.end);
+            let gap = if head.is_empty() { range.end / unit * unit..range.end } else { head };
+            let part = gap.start..gap.end.min(gap.start + missing);
+            if !part.is_empty() {
+                cut(txn, table, &range, &part);
+                gaps.push(part.clone());
+            }
+            (address, missing, visits) = (part.end, missing - (part.end - part.start), visits + 1);
+        }
+    }
+    Ok(gaps)
 }
 
 /// Takes the free pages that share a unit with these ranges. A store frees a unit only if it is zeroed at once.

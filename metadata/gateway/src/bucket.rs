@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use xsan_meta_core::Call;
 use xsan_meta_core::proto::{
-    Attributes, BucketName, CloseBucket, LookUp, Put, PutPart, Refusal, Rule, Stored,
+    Attributes, BucketName, BucketRecord, CloseBucket, GetBucket, LookUp, Put, PutPart, Refusal, Rule, Stored,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, Conflicts};
@@ -15,17 +15,49 @@ use xsan_protocol::proto::{self, Conflicts};
 use crate::session::{ServiceClient, Session};
 use crate::{Content, Reader, Result, Writer};
 
+/// A decision that rests on the settings of a bucket. The service refuses a call if they have changed since.
+pub trait Assumption: Send + Sync {
+    /// The revision of these settings.
+    fn revision(&self) -> u64;
+
+    /// Decides again. The call is then sent again, or fails with this error.
+    fn on_changed(&self, record: BucketRecord) -> Result<()>;
+}
+
 /// A bucket of the catalog.
 #[derive(Clone)]
 pub struct Bucket {
     client: Arc<ServiceClient>,
     /// Its name, creator and rule for conflicts.
     pub record: proto::Bucket,
+    assumption: Option<Arc<dyn Assumption>>,
 }
 
 impl Bucket {
     pub(crate) const fn new(client: Arc<ServiceClient>, record: proto::Bucket) -> Self {
-        Self { client, record }
+        Self { client, record, assumption: None }
+    }
+
+    /// The same bucket, for calls that act only while the assumption holds.
+    #[must_use]
+    pub fn assuming(&self, assumption: Arc<dyn Assumption>) -> Self {
+        Self { assumption: Some(assumption), ..self.clone() }
+    }
+
+    /// Asks the service for the present settings.
+    pub async fn settings(&self) -> Result<BucketRecord> {
+        let plain = Self::new(Arc::clone(&self.client), self.record.clone());
+        loop {
+            match plain.send(&self.client.session().await?, GetBucket {}).await {
+                Err(refusal) if refusal.reason() == Code::SessionEnded => {}
+                state => return Ok(state?.record.unwrap_or_default()),
+            }
+        }
+    }
+
+    async fn decide_again(&self) -> Result<()> {
+        let record = self.settings().await?;
+        self.assumption.as_ref().map_or(Ok(()), |assumption| assumption.on_changed(record))
     }
 
     fn object(&self) -> String {
@@ -44,7 +76,12 @@ impl Bucket {
 
     async fn call_in<C: Call>(&self, session: &Arc<Session>, call: C) -> Result<C::Output> {
         self.check_room(session)?;
-        self.send(session, call).await
+        loop {
+            match self.send(session, call.clone()).await {
+                Err(refusal) if refusal.reason() == Code::BucketChanged => self.decide_again().await?,
+                result => return result,
+            }
+        }
     }
 
     fn check_room(&self, session: &Session) -> Result<()> {
@@ -54,7 +91,8 @@ impl Bucket {
     async fn send<C: Call>(&self, session: &Arc<Session>, call: C) -> Result<C::Output> {
         let proto::Bucket { id, name, .. } = self.record.clone();
         let keeps_siblings = self.record.conflicts() == Conflicts::Vector;
-        match session.call(Some(BucketName { id, name, keeps_siblings }), call).await {
+        let revision = self.assumption.as_ref().map(|assumption| assumption.revision());
+        match session.call(Some(BucketName { id, name, keeps_siblings, revision }), call).await {
             // The gateway that closed the bucket may have died before it changed the catalog.
             Err(refusal) if refusal.reason() == Code::BucketNotFound => {
                 match self.client.router.link.remove_bucket(id).await?.bucket(&self.record.name) {
@@ -84,25 +122,42 @@ impl Bucket {
         content: Content,
     ) -> Result<Stored> {
         let (attributes, rule) = (Some(attributes), Some(rule));
-        self.hand_over(&content, 1, |part| Put { key, attributes, rule, content: Some(part) }).await
+        self.hand_over(&content, 1, |part| Put {
+            key: key.clone(),
+            attributes: attributes.clone(),
+            rule: rule.clone(),
+            content: Some(part),
+        })
+        .await
     }
 
     /// Stores a part of an upload, and replaces an earlier one with this number.
     pub async fn put_part(&self, key: String, upload: u64, number: u32, content: Content) -> Result<()> {
-        self.hand_over(&content, number, |part| PutPart { key, upload, part: Some(part) }).await.map(drop)
+        self.hand_over(&content, number, |part| PutPart { key: key.clone(), upload, part: Some(part) })
+            .await
+            .map(drop)
     }
 
     async fn hand_over<C: Call>(
         &self,
         content: &Content,
         number: u32,
-        call: impl FnOnce(xsan_meta_core::proto::Part) -> C,
+        call: impl Fn(xsan_meta_core::proto::Part) -> C,
     ) -> Result<C::Output> {
         let Some(reservation) = &content.reservation else {
             return self.call(call(content.take_part(number))).await;
         };
         self.check_room(&reservation.session)?;
-        self.send(&reservation.session, call(content.take_part(number))).await
+        loop {
+            let part = content.take_part(number);
+            match self.send(&reservation.session, call(part.clone())).await {
+                Err(refusal) if refusal.reason() == Code::BucketChanged => {
+                    reservation.put_back(part.extents);
+                    self.decide_again().await?;
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Looks a value up, and keeps its data readable. The value may be a delete marker, which has no data.

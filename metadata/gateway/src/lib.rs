@@ -23,12 +23,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use xsan_meta_core::Call;
 use xsan_meta_core::proto::{Refusal, Time};
 use xsan_protocol::error::Code;
 use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
 
-pub use bucket::Bucket;
+pub use bucket::{Assumption, Bucket};
 pub use files::{File, FileSystem, Hold};
 pub use link::Link;
 pub use reader::Reader;
@@ -95,6 +96,16 @@ impl Gateway {
         volumes: Arc<dyn DataVolumes>,
     ) -> Self {
         Self { router: Arc::new(Router::new(place, link, local, volumes)), clients: Arc::default() }
+    }
+
+    /// The connection to the control process.
+    pub fn link(&self) -> &Link {
+        &self.router.link
+    }
+
+    /// Sends a call that is about a whole object store.
+    pub async fn call_store<C: Call>(&self, object_store: u64, call: C) -> Result<C::Output> {
+        self.client(object_store).session().await?.call(None, call).await
     }
 
     /// Returns the catalog, with all changes that any node has answered so far.

@@ -1,8 +1,8 @@
 //! The calls to the control process of this node, and the newest catalog that they have returned.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -16,8 +16,8 @@ use xsan_protocol::proto::meta_link_client::MetaLinkClient;
 use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
 use xsan_trust::Trust;
 
-use crate::Result;
 use crate::waits::Waits;
+use crate::{Result, lock};
 
 /// The control process waits up to 10 s for a leader, and as long for a fence.
 const CALL_WAIT: Duration = Duration::from_secs(22);
@@ -29,6 +29,8 @@ pub struct Link {
     catalog: watch::Sender<Arc<Catalog>>,
     is_connected: Arc<AtomicBool>,
     feature_level: Arc<AtomicU32>,
+    is_out_of_service: Arc<AtomicBool>,
+    encrypted_stores: Arc<Mutex<Vec<u64>>>,
     pub(crate) trust: Trust,
     pub(crate) waits: Waits,
 }
@@ -55,6 +57,8 @@ impl Link {
             catalog: watch::Sender::default(),
             is_connected: Arc::default(),
             feature_level: Arc::default(),
+            is_out_of_service: Arc::default(),
+            encrypted_stores: Arc::default(),
             trust: Trust::default(),
             waits: Waits::default(),
         })
@@ -90,6 +94,8 @@ impl Link {
 
     fn on_reply(&self, reply: WatchCatalogReply) {
         self.feature_level.fetch_max(reply.feature_level, Ordering::Relaxed);
+        self.is_out_of_service.store(reply.is_out_of_service, Ordering::Relaxed);
+        *lock(&self.encrypted_stores) = reply.encrypted_stores;
         reply.catalog.into_iter().for_each(|catalog| self.learn(catalog));
     }
 
@@ -130,9 +136,29 @@ impl Link {
         Ok(self.catalog())
     }
 
-    pub(crate) async fn has_level(&self, level: FeatureLevel) -> Result<bool> {
-        let has = || self.feature_level.load(Ordering::Relaxed) >= level.number();
-        Ok(has() || self.refresh().await.map(|_| has())?)
+    /// The feature level that came with the catalog, or a later one.
+    pub fn level(&self) -> FeatureLevel {
+        FeatureLevel::from_message(self.feature_level.load(Ordering::Relaxed))
+    }
+
+    /// Whether the cluster has this feature level. It may have been raised a moment ago.
+    pub async fn has_level(&self, level: FeatureLevel) -> Result<bool> {
+        Ok(self.level() >= level || self.refresh().await.map(|_| self.level() >= level)?)
+    }
+
+    /// Whether this node can serve now, and is not in maintenance.
+    pub fn is_in_service(&self) -> bool {
+        self.is_connected() && !self.is_out_of_service.load(Ordering::Relaxed)
+    }
+
+    /// Whether all data of an object store is on encrypted devices.
+    pub fn is_encrypted(&self, object_store: u64) -> bool {
+        lock(&self.encrypted_stores).contains(&object_store)
+    }
+
+    /// Asks the voters for their wall clocks.
+    pub async fn read_clocks(&self) -> Result<proto::Clocks> {
+        Ok(self.client.clone().read_clocks(proto::ReadClocksRequest {}).await.map_err(refusal)?.into_inner())
     }
 
     /// Adds an event to those of this node.

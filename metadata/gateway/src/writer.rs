@@ -8,6 +8,7 @@ use tokio::task::JoinHandle;
 use xsan_meta_core::limits::{INLINE_BYTES_MAX, LARGE_BYTES, PAGE, PART_BYTES_MAX};
 use xsan_meta_core::proto::{Checksum, Part, Refusal};
 use xsan_protocol::error::Code;
+use xsan_protocol::units::UNIT_SIZE;
 
 use crate::Result;
 use crate::session::{Reservation, ServiceClient};
@@ -36,6 +37,8 @@ pub struct Content {
     pub etag: String,
     /// The checksum that the client has asked for. The caller sets it.
     pub checksum: Option<Checksum>,
+    /// The nonce with which the caller has sealed the data.
+    pub nonce: u64,
     size_bytes: u64,
     inline: Bytes,
     pub(crate) reservation: Option<Arc<Reservation>>,
@@ -57,6 +60,7 @@ impl Content {
             extents: self.reservation.as_deref().map(Reservation::take_written).unwrap_or_default(),
             inline: self.inline.clone(),
             modified_unix_ms: 0,
+            nonce: self.nonce,
         }
     }
 }
@@ -99,6 +103,20 @@ impl Writer {
         Ok(())
     }
 
+    /// Writes whole units, and waits until the writer holds no data. All earlier data must have been whole MiB or units.
+    ///
+    /// # Errors
+    /// As for `push`.
+    pub async fn write_through(&mut self, units: Bytes) -> Result<()> {
+        assert!(self.buffer.is_empty() && units.len().is_multiple_of(UNIT_SIZE));
+        self.size_bytes += units.len() as u64;
+        if self.size_bytes > PART_BYTES_MAX {
+            return Err(Refusal::new(Code::ObjectTooLarge, &self.object));
+        }
+        self.write(units).await?;
+        self.wait_for_writes(0).await
+    }
+
     /// Returns once all data is on stable media.
     pub async fn finish(mut self) -> Result<Content> {
         let (mut rest, mut inline) = (std::mem::take(&mut self.buffer), Bytes::new());
@@ -110,7 +128,7 @@ impl Writer {
         }
         self.wait_for_writes(0).await?;
         let (size_bytes, reservation) = (self.size_bytes, self.reservation);
-        Ok(Content { etag: String::new(), checksum: None, size_bytes, inline, reservation })
+        Ok(Content { etag: String::new(), checksum: None, nonce: 0, size_bytes, inline, reservation })
     }
 
     async fn write(&mut self, mut pages: Bytes) -> Result<()> {
@@ -118,16 +136,15 @@ impl Writer {
             Some(reservation) => Arc::clone(reservation),
             None => Arc::clone(self.reservation.insert(Reservation::new(self.client.session().await?))),
         };
+        if self.size_bytes.max(self.expected_bytes.unwrap_or(0)) < LARGE_BYTES {
+            return reservation.write_small(pages).await;
+        }
         // Without a known size, the allocations double.
         let expected = self.expected_bytes.map_or(self.size_bytes, |all| all.saturating_sub(self.size_bytes));
         while !pages.is_empty() {
             let bytes = pages.len() as u64;
-            let place = if self.size_bytes < LARGE_BYTES {
-                reservation.next_small(bytes).await?
-            } else {
-                self.wait_for_writes(WRITES_MAX - 1).await?;
-                reservation.next_large(bytes, expected.min(AHEAD_BYTES_MAX - bytes)).await?
-            };
+            self.wait_for_writes(WRITES_MAX - 1).await?;
+            let place = reservation.next_large(bytes, expected.min(AHEAD_BYTES_MAX - bytes)).await?;
             self.writes.push_back(reservation.write(place.offset, pages.split_to(place.length as usize)));
         }
         Ok(())

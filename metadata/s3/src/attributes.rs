@@ -5,34 +5,40 @@ use std::collections::BTreeMap;
 use http::{HeaderMap, HeaderName};
 use s3s::{S3Result, dto, s3_error};
 use xsan_meta_core::proto::{Attributes, Tag};
+use xsan_protocol::objects::is_object_header;
 
 use crate::limits::{METADATA_BYTES_MAX, OBJECT_TAGS_MAX};
 use crate::request::{header, parameters};
-use crate::wire;
+use crate::{lock, wire};
 
-const STANDARD_HEADERS: [&str; 6] = [
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "expires",
+/// All of them give what `STANDARD` gives, which is no less than their names promise.
+const STORAGE_CLASSES: [&str; 8] = [
+    wire::STANDARD,
+    "REDUCED_REDUNDANCY",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+    "GLACIER",
+    "DEEP_ARCHIVE",
 ];
 const TAG_KEY_CHARACTERS_MAX: usize = 128;
 const TAG_VALUE_CHARACTERS_MAX: usize = 256;
 
-/// Whether a header belongs to the object. An upload also keeps its kind of checksum among the stored headers.
-fn is_kept(name: &str) -> bool {
-    name.starts_with("x-amz-meta-") || STANDARD_HEADERS.contains(&name)
-}
-
-/// The attributes that a request gives to a new object.
+/// The headers and tags that a request gives to a new object.
 pub fn of_request(headers: &HeaderMap, key_name: &str) -> S3Result<Attributes> {
-    let mut kept = BTreeMap::new();
-    for (name, value) in headers.iter().filter(|(name, _)| is_kept(name.as_str())) {
+    let class =
+        header(headers, "x-amz-storage-class").filter(|class| !class.is_empty()).unwrap_or(wire::STANDARD);
+    if !STORAGE_CLASSES.iter().any(|known| known.eq_ignore_ascii_case(class)) {
+        return Err(s3_error!(InvalidStorageClass, "no storage class has the name {class:?}"));
+    }
+    let mut kept = BTreeMap::<String, String>::new();
+    for (name, value) in headers.iter().filter(|(name, _)| is_object_header(name.as_str())) {
         let text = str::from_utf8(value.as_bytes())
             .map_err(|_| s3_error!(InvalidArgument, "the header {name} is not UTF-8"))?;
-        kept.insert(name.as_str().to_owned(), text.to_owned());
+        kept.entry(name.as_str().to_owned())
+            .and_modify(|all| *all = format!("{all},{text}"))
+            .or_insert_with(|| text.to_owned());
     }
     // This coding describes only the request.
     if let Some(codings) = kept.remove("content-encoding") {
@@ -49,13 +55,13 @@ pub fn of_request(headers: &HeaderMap, key_name: &str) -> S3Result<Attributes> {
     }
     let pairs = parameters(header(headers, "x-amz-tagging").unwrap_or_default());
     let tags = checked(pairs.map(|(key, value)| Tag { key, value }).collect(), OBJECT_TAGS_MAX)?;
-    Ok(Attributes { headers: kept, tags, client_id: key_name.to_owned() })
+    Ok(Attributes { headers: kept, tags, client_id: key_name.to_owned(), ..Attributes::default() })
 }
 
-/// Adds the stored headers to a reply.
+/// Adds the stored headers to a reply. An upload also keeps its kind of checksum among them.
 pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
     wire::set(headers, "content-type", "binary/octet-stream");
-    for (name, text) in attributes.headers.iter().filter(|(name, _)| is_kept(name)) {
+    for (name, text) in attributes.headers.iter().filter(|(name, _)| is_object_header(name)) {
         if let Ok(name) = HeaderName::try_from(name) {
             wire::set(headers, name, text);
         }
@@ -63,6 +69,7 @@ pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
     if !attributes.tags.is_empty() {
         headers.insert("x-amz-tagging-count", attributes.tags.len().into());
     }
+    lock::show(headers, attributes);
 }
 
 /// Checks the tags of a document, and sorts them by their keys.

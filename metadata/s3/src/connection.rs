@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
+use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,13 +15,14 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Sleep, sleep, timeout};
 use xsan_meta_gateway::Gateway;
+use xsan_nodekit::sockets::unacknowledged_bytes;
 use xsan_protocol::error::Code;
 use xsan_trust::{Guard, Stream, Watch, listen};
 
 use crate::Options;
 use crate::dispatch::Dispatcher;
 use crate::limits::{BUFFER_BYTES, HEADERS_MAX, RECEIVE_WAIT, SEND_WAIT};
-use crate::request::OnSigned;
+use crate::request::{Client, OnAdmitted};
 
 /// Most connections above the limit that get an answer at one time. Further ones wait in the kernel's queue.
 const REFUSALS_MAX: usize = 32;
@@ -74,11 +76,11 @@ pub async fn accept(
     }
 }
 
-/// Whether the connection may carry requests. Each of them still needs a key.
+/// Whether the connection may carry requests. Each of them still needs a right.
 fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
     let (watch, peer) = (stream.watch().expect("an accepted socket is watched"), stream.peer.clone());
     if stream.is_tls() {
-        // It stays a stranger until its first signed request.
+        // It stays a stranger until its first request with a right.
     } else if peer.is_known(&trust.view().roster) {
         watch.note_plain("s3");
         watch.keep_while(move |roster| peer.is_known(roster));
@@ -91,15 +93,21 @@ fn admit(stream: &Stream, Guard { trust, audit }: &Guard) -> bool {
 
 /// Answers requests until the connection ends. Returns a last reply, which may be empty.
 async fn serve(stream: &mut Stream, dispatcher: &Arc<Dispatcher>) -> String {
-    let (from, exemption) =
-        (stream.peer.address, stream.watch().filter(|_| stream.is_tls()).map(Watch::exemption));
-    let (signer, signers) = watch::channel(None);
-    let on_signed: OnSigned = Arc::new(move |access_key| {
+    let exemption = stream.watch().filter(|_| stream.is_tls()).map(Watch::exemption);
+    let (signer, signers) = watch::channel(None::<String>);
+    let on_admitted: OnAdmitted = Box::new(move |access_key| {
         exemption.iter().for_each(|exempt| exempt());
-        signer.send_if_modified(|last| last.replace(access_key.to_owned()).as_deref() != Some(access_key));
+        signer.send_if_modified(|last| {
+            std::mem::replace(last, access_key.map(str::to_owned)).as_deref() != access_key
+        });
+    });
+    let client = Arc::new(Client {
+        address: stream.peer.address,
+        is_tls: stream.is_tls(),
+        on_admitted: Some(on_admitted),
     });
     let mut socket = Socket { stream, blocked: None, has_unanswered_input: false };
-    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, from, Arc::clone(&on_signed)));
+    let service = service_fn(|request| Arc::clone(dispatcher).answer(request, Arc::clone(&client)));
     let requests = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(RECEIVE_WAIT)
@@ -150,7 +158,8 @@ async fn close(mut stream: Stream, last_words: &str) -> io::Result<u64> {
 /// A socket whose writes fail when the client has stopped reading. Only `close` shuts it down.
 struct Socket<'a> {
     stream: &'a mut Stream,
-    blocked: Option<Pin<Box<Sleep>>>,
+    /// The end of the wait, and the bytes in the kernel's queue at its start.
+    blocked: Option<(Pin<Box<Sleep>>, Option<i32>)>,
     has_unanswered_input: bool,
 }
 
@@ -160,8 +169,17 @@ impl Socket<'_> {
             self.blocked = None;
             return result;
         }
-        ready!(self.blocked.get_or_insert_with(|| Box::pin(sleep(SEND_WAIT))).as_mut().poll(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        let queued = || unacknowledged_bytes(self.stream.as_fd().as_raw_fd()).ok();
+        loop {
+            let (end, queued_before) =
+                self.blocked.get_or_insert_with(|| (Box::pin(sleep(SEND_WAIT)), queued()));
+            ready!(end.as_mut().poll(cx));
+            // The kernel takes new data only when a third of its queue is free. A slow client needs minutes for that.
+            if queued() >= *queued_before {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            self.blocked = None;
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Brings one HTTP request to s3s, and completes its reply.
 //!
-//! CORS and the reply of a long copy are made here, because s3s has no place for them.
+//! CORS, the URL for health checks and the reply of a long copy are made here, because s3s has no place for them.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -16,23 +16,27 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{Body, HttpResponse, S3Error, S3Result, s3_error};
+use s3s::{Body, HttpResponse, S3Error, S3Result};
 use tokio::time::timeout;
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
 use xsan_trust::audit::Audit;
 use xsan_trust::{Peer, Proof};
 
+use crate::access::Access;
 use crate::calls::Calls;
 use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
 use crate::memory::{self, Budget, Memory};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
-use crate::request::version2::{self, Probe};
-use crate::request::{Exchange, OnSigned, Signer, body};
-use crate::{Options, cors, wire};
+use crate::request::verified::{self, Probe};
+use crate::request::{Client, Exchange, Signer, body, header};
+use crate::{Options, cors, error, form, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
+/// No bucket has the first name. The others are those that the configurations of MinIO's users have.
+const HEALTH_PATHS: [&str; 4] =
+    ["/_health", "/minio/health/live", "/minio/health/ready", "/minio/health/cluster"];
 const XML_DECLARATION: &[u8] = br#"<?xml version="1.0" encoding="UTF-8"?>"#;
 
 /// Answers the requests of all connections.
@@ -52,10 +56,11 @@ impl Dispatcher {
         config.xml_max_body_size = DOCUMENT_BYTES_MAX;
         config.post_object_max_file_size = 0;
         config.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX.as_secs() as u32;
-        let mut builder = S3ServiceBuilder::new(Calls(gateway.clone()));
+        let access = Access::new(gateway.clone(), options.guard.trust.clone());
+        let mut builder = S3ServiceBuilder::new(Calls(access.clone()));
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-        builder.set_auth(Keys(gateway.clone()));
-        builder.set_access(Keys(gateway.clone()));
+        builder.set_auth(Keys(access.clone()));
+        builder.set_access(Keys(access));
         builder.set_host(domains.clone());
         builder.set_route(Probe);
         Self {
@@ -72,15 +77,16 @@ impl Dispatcher {
     pub async fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-        from: Option<IpAddr>,
-        on_signed: OnSigned,
+        client: Arc<Client>,
     ) -> Result<HttpResponse, Infallible> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
-        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), on_signed));
+        let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), client));
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
         let (audit, method, uri) = (self.audit.clone(), head.method.clone(), head.uri.clone());
-        let mut reply = if head.method == Method::OPTIONS {
+        let mut reply = if let Some(reply) = self.health(&head).or_else(|| wrong_region(&head)) {
+            reply
+        } else if head.method == Method::OPTIONS {
             let allowed = cors::preflight(&self.gateway, self.domains.bucket_of(&head), &head).await;
             allowed.unwrap_or_else(|error| error_reply(error, &exchange))
         } else {
@@ -95,7 +101,7 @@ impl Dispatcher {
             reply.headers_mut().extend(cors_headers.unwrap_or_default());
             reply
         };
-        record(&audit, (&method, uri.path(), from), exchange.signer.get(), reply.status());
+        record(&audit, (&method, uri.path(), exchange.client.address), exchange.signer.get(), reply.status());
         // s3s answers a HEAD of a range with 200.
         if reply.status() == StatusCode::OK && reply.headers().contains_key(CONTENT_RANGE) {
             *reply.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -107,11 +113,35 @@ impl Dispatcher {
         Ok(reply)
     }
 
+    /// Whether a path that the server itself has names an object instead.
+    fn is_for_object(&self, head: &Parts) -> bool {
+        let has_minio =
+            head.uri.path().starts_with("/minio/") && self.gateway.link().catalog().bucket("minio").is_some();
+        has_minio || self.domains.bucket_in_host(head).is_some()
+    }
+
+    /// Answers the check of a load balancer.
+    fn health(&self, head: &Parts) -> Option<HttpResponse> {
+        let is_check =
+            HEALTH_PATHS.contains(&head.uri.path()) && matches!(head.method, Method::GET | Method::HEAD);
+        if !is_check || self.is_for_object(head) {
+            return None;
+        }
+        let (status, text) = if self.gateway.link().is_in_service() {
+            (StatusCode::OK, "ok\n")
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, "out of service\n")
+        };
+        let mut reply = Response::new(Bytes::from(text).into());
+        *reply.status_mut() = status;
+        Some(reply)
+    }
+
     async fn call(self: Arc<Self>, head: Parts, body: Body, exchange: &Arc<Exchange>) -> HttpResponse {
         let is_copy = head.headers.contains_key("x-amz-copy-source");
         let shared = Arc::clone(exchange);
         let call = async move {
-            let result = self.call_s3s(head, body).await;
+            let result = self.call_s3s(head, body, &shared).await;
             shared.take_fault().map_or(result, Err).unwrap_or_else(|error| error_reply(error, &shared))
         };
         if !is_copy {
@@ -127,50 +157,70 @@ impl Dispatcher {
         }
     }
 
-    async fn call_s3s(&self, mut head: Parts, body: Body) -> S3Result<HttpResponse> {
-        // s3s would read the whole file into memory, before it checks the right to store it.
-        let is_form = |kind: &HeaderValue| {
-            kind.as_bytes().trim_ascii_start().to_ascii_lowercase().starts_with(b"multipart/form-data")
-        };
-        if head.method == Method::POST && head.headers.get_all(CONTENT_TYPE).iter().any(is_form) {
-            return Err(s3_error!(
+    async fn call_s3s(
+        &self,
+        mut head: Parts,
+        body: Body,
+        exchange: &Arc<Exchange>,
+    ) -> S3Result<HttpResponse> {
+        if head.uri.path().starts_with("/minio/admin/") && !self.is_for_object(&head) {
+            return Err(s3s::s3_error!(
                 NotImplemented,
-                "uploads by HTML forms are not supported; use a presigned PUT"
+                "MinIO's administration is not supported; use xsan-cli"
             ));
+        } else if form::is_form(&head) {
+            let bucket = self.domains.only_bucket(&head);
+            return form::upload((&self.service, &self.gateway), bucket, head, body, exchange).boxed().await;
         }
         if self.domains.bucket_in_host(&head).is_none()
-            && let Some(uri) = version2::signed_uri(&self.service, &head).await
+            && let Some(uri) = verified::signed_uri(&self.service, &head).await
         {
             head.uri = uri;
         }
         let (is_read, has_bare_etag) =
             (head.method == Method::GET, head.headers.contains_key("x-amz-object-attributes"));
-        let reply = self.service.call(Request::from_parts(head, body)).await;
-        let reply =
-            reply.map_err(|error| S3Error::with_source(s3s::S3ErrorCode::InternalError, error.into()))?;
+        let reply = verified::call(&self.service, head, body).await.map_err(error::of_s3s)?;
         let reply = if has_bare_etag { reply.map(unquote_etag) } else { reply }.map(escape_returns);
         if is_read { with_share(reply, &self.memory.listings) } else { Ok(reply) }
     }
 }
 
-/// Records a refusal, or a change of a bucket itself. The query is left out, because it may have a signature.
+/// s3s refuses a region with capitals, such as the default `US` of s3cmd. After this reply of AWS, clients sign again.
+fn wrong_region(head: &Parts) -> Option<HttpResponse> {
+    let (before, _) = header(&head.headers, "authorization")?.split_once("/s3/aws4_request")?;
+    let region =
+        before.rsplit('/').next().filter(|region| region.bytes().any(|byte| byte.is_ascii_uppercase()));
+    let text = |_| {
+        let (message, region) = ("the name of a region has no capital letters", wire::DEFAULT_REGION);
+        format!(
+            "<Error><Code>AuthorizationHeaderMalformed</Code><Message>{message}</Message><Region>{region}</Region></Error>"
+        )
+    };
+    let mut reply = Response::new(region.map(text)?.into());
+    *reply.status_mut() = StatusCode::BAD_REQUEST;
+    reply.headers_mut().insert(CONTENT_TYPE, XML);
+    wire::set(reply.headers_mut(), "x-amz-bucket-region", wire::DEFAULT_REGION);
+    Some(reply)
+}
+
+/// Records a refusal, or a change of a bucket itself or of rights. The query is left out, because it may have a signature.
 fn record(
     audit: &Audit,
     (method, path, from): (&Method, &str, Option<IpAddr>),
     signer: Option<&Signer>,
     status: StatusCode,
 ) {
-    let is_change = signer.is_some_and(|signer| signer.call.contains("Bucket")) && !method.is_safe();
+    let is_change = signer.is_some_and(|signer| signer.is_audited);
     if !is_change && status != StatusCode::FORBIDDEN {
         return;
     }
     let mut caller = Peer { address: from, proof: Proof::None, via: None }.caller(&Default::default());
     let (call, request) = match signer {
-        Some(Signer { key, call, bucket }) => {
+        Some(Signer { key: Some(key), call, bucket, .. }) => {
             caller.who = format!("key {key}");
             (&call[..], format!("bucket: {bucket:?}"))
         }
-        None => ("S3", format!("{method} {path}")),
+        _ => ("S3", format!("{method} {path}")),
     };
     match status {
         StatusCode::FORBIDDEN => audit.refusal(&caller, call, &request, Code::Denied),
@@ -240,8 +290,8 @@ mod tests {
     #[tokio::test]
     async fn an_early_reply_is_one_document() {
         let failed = error_reply(
-            s3_error!(PreconditionFailed),
-            &Exchange::new("7".into(), Arc::default(), Arc::new(|_| {})),
+            s3s::s3_error!(PreconditionFailed),
+            &Exchange::new("7".into(), Arc::default(), Arc::default()),
         );
         let mut reply = early_reply(async { failed }.boxed());
         assert_eq!(reply.status(), StatusCode::OK);

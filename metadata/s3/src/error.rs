@@ -35,7 +35,9 @@ pub fn from_refusal(refusal: Refusal) -> S3Error {
         Code::ObjectTooLarge => S3ErrorCode::EntityTooLarge,
         Code::InvalidArgument => S3ErrorCode::InvalidArgument,
         Code::TooFewNodes => S3ErrorCode::InvalidRequest,
-        Code::Unsupported => S3ErrorCode::NotImplemented,
+        Code::Unsupported | Code::UpgradeUnfinished => S3ErrorCode::NotImplemented,
+        Code::ObjectLocked | Code::Denied => S3ErrorCode::AccessDenied,
+        Code::BucketFull => return custom("QuotaExceeded", StatusCode::FORBIDDEN, message),
         Code::ClusterFull => S3ErrorCode::TooManyBuckets,
         Code::Busy => S3ErrorCode::SlowDown,
         Code::StorageFull => {
@@ -79,4 +81,19 @@ pub fn sha256_mismatch() -> S3Error {
 /// The data does not have the digest with this name.
 pub fn bad_digest(name: &str) -> S3Error {
     s3_error!(BadDigest, "the data does not match its {name}")
+}
+
+/// A switch of the cluster or of the bucket refuses a public policy or ACL.
+pub fn public_access_blocked(by: &str) -> S3Error {
+    s3_error!(AccessDenied, "the {by} blocks public access")
+}
+
+/// Ends a call to the gateway whose real error is the fault of its exchange.
+pub fn stand_in(bucket: &str) -> Refusal {
+    Refusal::new(Code::Denied, format!("bucket {bucket}"))
+}
+
+/// s3s could not make a reply.
+pub fn of_s3s(error: s3s::HttpError) -> S3Error {
+    S3Error::with_source(S3ErrorCode::InternalError, error.into())
 }

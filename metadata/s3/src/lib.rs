@@ -1,14 +1,17 @@
-//! The S3 server of a node, on its gateway to all buckets. It keeps no state of its own.
+//! The S3 server of a node, on its gateway to all buckets. It stores nothing itself.
 //!
 //! The crate s3s checks signatures, and parses requests and replies. A request passes these modules:
 //!
 //! - `connection` accepts clients, and `dispatch` brings each request to s3s.
-//! - `request` checks rights, refuses unsupported features, and bounds the time and memory of a body.
+//! - `request` finds the sender, refuses unsupported guarantees, and bounds the time and memory of a body.
+//! - `access` decides whether the sender may make the call.
 //! - `calls` carries a request out. A put or get of up to 4 KiB is one call to the service.
 //! - `memory` bounds the data that all requests hold together.
 //!
-//! Invariant: a request gets `NotImplemented` if the server would ignore any of its parameters, headers or elements.
+//! Invariant: a parameter, header or element that asks for a guarantee is honoured or refused.
 
+mod access;
+mod acl;
 mod attributes;
 mod calls;
 mod checksum;
@@ -16,9 +19,13 @@ mod conditions;
 mod connection;
 mod cors;
 mod dispatch;
+mod encryption;
 mod error;
+mod form;
 mod limits;
+mod lock;
 mod memory;
+pub mod publicity;
 mod request;
 mod settings;
 mod wire;

@@ -14,6 +14,8 @@ pub const COPY_SILENT_MAX: Duration = Duration::from_secs(15);
 pub const COPY_BLANK_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest wait for a share of memory. It outlasts the shares of stalled uploads.
 pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// A client that takes longer to fill its share of memory is slow. It then keeps only what it has sent.
+pub const FILL_WAIT: Duration = Duration::from_secs(1);
 /// Largest difference between the time of a signature and the node's clock.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(900);
 /// Longest validity of a presigned URL of version 4.
@@ -53,3 +55,13 @@ pub const BUCKET_TAGS_MAX: usize = 50;
 pub const CORS_RULES_MAX: usize = 100;
 /// Most lifecycle rules of a bucket.
 pub const LIFECYCLE_RULES_MAX: usize = 1000;
+/// Most rules for notifications of a bucket, and most webhooks that they name.
+pub const NOTICE_RULES_MAX: usize = 16;
+pub const BUCKET_WEBHOOKS_MAX: usize = 4;
+/// Longest default retention: 100 years, as at AWS.
+pub const RETENTION_DAYS_MAX: u32 = 36_500;
+/// Most fields of a form before its file, and most bytes of their names and values.
+pub const FORM_FIELDS_MAX: usize = 100;
+pub const FORM_TEXT_BYTES_MAX: usize = 64 << 10;
+/// Most buckets whose settings the server keeps.
+pub const KEPT_SETTINGS_MAX: usize = 1024;

@@ -2,10 +2,11 @@
 //!
 //! Up to `BUFFER_BYTES` need no share, so small requests never wait. The number of connections bounds their memory.
 //!
-//! A stalled client keeps its share until its connection ends. So each share is small, or others can go on without one:
+//! A stalled client keeps its share until its connection ends. So others go on without one, and slow clients give theirs up:
 //!
-//! - An upload waits for a share for each MiB. The share returns when that MiB is written, even if the client stalls.
+//! - An upload never waits. Without a share, it writes one unit at a time.
 //! - A download never waits. Without a share, it does not read ahead.
+//! - A document or signed chunk waits for its room. If it arrives slowly, the room shrinks to what has arrived.
 
 use std::sync::Arc;
 
@@ -69,23 +70,35 @@ impl Budget {
         Some(Share(Some(Arc::new(permit))))
     }
 
-    /// Waits for a share. Fails with `SlowDown` after `MEMORY_WAIT`.
-    pub async fn take(&self, bytes: usize) -> S3Result<Share> {
-        if let Some(share) = self.try_take(bytes) {
-            return Ok(share);
+    /// Gives a room this size. Fails with `SlowDown` after `MEMORY_WAIT`.
+    pub async fn resize(&self, room: &mut Room, bytes: usize) -> S3Result {
+        let (had, bytes) = (room.bytes(), if bytes <= BUFFER_BYTES { 0 } else { bytes });
+        if bytes <= had {
+            drop(room.0.as_mut().map(|permit| permit.split(had - bytes)));
+            return Ok(());
         }
-        let permit = Arc::clone(&self.0).acquire_many_owned(bytes.try_into().map_err(|_| exhausted())?);
-        let permit = timeout(MEMORY_WAIT, permit).await.map_err(|_| exhausted())?;
-        Ok(Share(Some(Arc::new(permit.expect("the semaphore is never closed")))))
+        let more = Arc::clone(&self.0).acquire_many_owned((bytes - had).try_into().map_err(|_| exhausted())?);
+        let mut more = timeout(MEMORY_WAIT, more)
+            .await
+            .map_err(|_| exhausted())?
+            .expect("the semaphore is never closed");
+        room.0.take().into_iter().for_each(|permit| more.merge(permit));
+        room.0 = Some(more);
+        Ok(())
+    }
+}
+
+/// Borrowed bytes whose number can change.
+#[derive(Default)]
+pub struct Room(Option<OwnedSemaphorePermit>);
+
+impl Room {
+    pub fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 }
 
 impl Share {
-    /// The number of bytes that its holder may keep.
-    pub fn bytes(&self) -> usize {
-        self.0.as_ref().map_or(BUFFER_BYTES, |permit| permit.num_permits())
-    }
-
     /// Returns the same data. It keeps this share until its last slice is dropped.
     pub fn attach(&self, data: Bytes) -> Bytes {
         if self.0.is_none() { data } else { Bytes::from_owner(Attached { data, _share: self.clone() }) }
@@ -115,10 +128,14 @@ mod tests {
     async fn a_request_waits_until_the_last_slice_of_another_is_dropped() {
         let budget = Budget::new(MIB);
         let slice = budget.try_take(MIB).expect("the budget is unused").attach("data".into()).slice(1..2);
-        let mut waiting = budget.take(MIB).boxed();
+        let mut room = Room::default();
+        let mut waiting = budget.resize(&mut room, MIB).boxed();
         assert!((&mut waiting).now_or_never().is_none());
         assert!(budget.try_take(BUFFER_BYTES).is_some(), "a small request must not wait");
         drop(slice);
-        assert_eq!(waiting.await.expect("the share is free").bytes(), MIB);
+        waiting.await.expect("the share is free");
+        assert!(budget.try_take(MIB / 2).is_none());
+        budget.resize(&mut room, MIB / 2).await.expect("a room can shrink");
+        assert!(budget.try_take(MIB / 2).is_some());
     }
 }

@@ -1,7 +1,7 @@
 //! The checks of a request before its call is carried out, and the state that they share.
 //!
-//! - `host` finds the bucket, and `auth` the key and its rights. `version2` finds the path that boto3 signs.
-//! - `supported` refuses every call, parameter and header that this server would ignore.
+//! - `host` finds the bucket, and `auth` the key. `verified` checks a signature apart from its call.
+//! - `supported` refuses the calls and guarantees that this server does not have.
 //! - `body` bounds the time of a body, `chunks` the memory of an upload, and `document` that of XML.
 
 pub mod auth;
@@ -10,19 +10,35 @@ mod chunks;
 mod document;
 pub mod host;
 pub mod supported;
-pub mod version2;
+pub mod verified;
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use http::HeaderMap;
 use s3s::{S3Error, S3Result};
 
-use crate::memory::{Memory, Share};
+use crate::memory::{Memory, Room};
 
-/// Gives a connection the id of the key that has signed a request.
-pub type OnSigned = Arc<dyn Fn(&str) + Send + Sync>;
+/// Tells a connection that a request has a right, and by which key.
+pub type OnAdmitted = Box<dyn Fn(Option<&str>) + Send + Sync>;
+
+/// The other end of a connection.
+#[derive(Default)]
+pub struct Client {
+    pub address: Option<IpAddr>,
+    pub is_tls: bool,
+    pub on_admitted: Option<OnAdmitted>,
+}
+
+impl Client {
+    /// Ends the limits for strangers. The connection then ends with this key.
+    pub fn admit(&self, access_key: Option<&str>) {
+        self.on_admitted.iter().for_each(|tell| tell(access_key));
+    }
+}
 
 /// The state of one request that s3s cannot carry between the dispatcher, the body and the call.
 pub struct Exchange {
@@ -30,61 +46,66 @@ pub struct Exchange {
     pub id: String,
     /// The budgets of the server.
     pub memory: Arc<Memory>,
-    /// The memory for the XML, or for the largest signed chunk so far.
-    body_share: Mutex<Share>,
+    pub client: Arc<Client>,
+    /// The memory for the XML, or for a signed chunk.
+    room: Mutex<Room>,
     /// Set for a call whose body is XML, before the body is read.
     document: OnceLock<document::Expected>,
-    /// The reason for which the body has failed. s3s would report an internal error instead.
+    /// An error of the body or of a repeated check. s3s or the gateway would report another one.
     fault: Mutex<Option<S3Error>>,
     has_unread_body: AtomicBool,
     is_copying: AtomicBool,
     /// Set once the signature is checked.
     pub signer: OnceLock<Signer>,
-    /// Called then.
-    on_signed: OnSigned,
 }
 
-/// The facts about a signed request that the audit needs.
+/// The facts about a request that the audit needs.
 pub struct Signer {
-    /// The name of the key.
-    pub key: String,
+    /// The name of the key; `None` for an anonymous request.
+    pub key: Option<String>,
+    /// Whether the call changes a bucket itself, or who may read or delete an object.
+    pub is_audited: bool,
     pub call: String,
     pub bucket: String,
 }
 
 impl Exchange {
     /// The state of a new request.
-    pub fn new(id: String, memory: Arc<Memory>, on_signed: OnSigned) -> Self {
+    pub fn new(id: String, memory: Arc<Memory>, client: Arc<Client>) -> Self {
         Self {
             id,
             memory,
-            body_share: Mutex::default(),
+            client,
+            room: Mutex::default(),
             document: OnceLock::new(),
             fault: Mutex::default(),
             has_unread_body: AtomicBool::new(false),
             is_copying: AtomicBool::new(false),
             signer: OnceLock::new(),
-            on_signed,
         }
     }
 
-    /// Waits until the request may keep this many bytes of its body.
-    async fn make_room(&self, bytes: usize) -> S3Result {
-        let lock = || self.body_share.lock().unwrap_or_else(PoisonError::into_inner);
-        if bytes > lock().bytes() {
-            // Requests that kept their smaller shares could wait for each other.
-            *lock() = Share::default();
-            let share = self.memory.bodies.take(bytes).await?;
-            *lock() = share;
+    /// Waits until the request may keep a piece of its body, of which some bytes have arrived.
+    async fn make_room(&self, all_bytes: usize, arrived_bytes: usize, is_slow: bool) -> S3Result {
+        let lock = || self.room.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut room = std::mem::take(&mut *lock());
+        if is_slow {
+            self.memory.bodies.resize(&mut room, all_bytes.min(arrived_bytes.next_power_of_two())).await?;
+        } else if all_bytes > room.bytes() {
+            // Requests that kept their smaller rooms could wait for each other.
+            room = Room::default();
+            self.memory.bodies.resize(&mut room, all_bytes).await?;
         }
+        *lock() = room;
         Ok(())
     }
 
-    fn set_fault(&self, fault: S3Error) {
+    /// Sets the error that replaces the reply.
+    pub fn set_fault(&self, fault: S3Error) {
         *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault);
     }
 
-    /// Returns the error of the body, which replaces the reply.
+    /// Returns the error that replaces the reply.
     pub fn take_fault(&self) -> Option<S3Error> {
         self.fault.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

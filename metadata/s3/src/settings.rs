@@ -1,8 +1,8 @@
-//! The settings of a bucket that only S3 reads. The service keeps each as an XML document.
+//! The settings of a bucket that only S3 reads. The service keeps each as a document.
 
-use s3s::dto::{BucketLifecycleConfiguration, CORSConfiguration, CreateBucketConfiguration, Tagging};
+use bytes::Bytes;
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
-use s3s::{S3Error, S3Result};
+use s3s::{S3Error, S3Result, dto};
 use xsan_meta_core::proto::{BucketRecord, Configure, GetBucket};
 use xsan_meta_gateway::Bucket;
 
@@ -14,21 +14,29 @@ pub trait Setting: Serialize + for<'xml> Deserialize<'xml> {
     const NAME: &str;
 }
 
-impl Setting for BucketLifecycleConfiguration {
-    const NAME: &str = "lifecycle";
+macro_rules! settings {
+    ($($name:literal $document:ident,)+) => {
+        $(impl Setting for dto::$document {
+            const NAME: &str = $name;
+        })+
+    };
 }
 
-impl Setting for CORSConfiguration {
-    const NAME: &str = "cors";
+settings! {
+    "cors" CORSConfiguration,
+    "encryption" ServerSideEncryptionConfiguration,
+    "lifecycle" BucketLifecycleConfiguration,
+    "location" CreateBucketConfiguration,
+    "notification" NotificationConfiguration,
+    "object-lock" ObjectLockConfiguration,
+    "ownership" OwnershipControls,
+    "public-access-block" PublicAccessBlockConfiguration,
+    "tagging" Tagging,
 }
 
-impl Setting for CreateBucketConfiguration {
-    const NAME: &str = "location";
-}
-
-impl Setting for Tagging {
-    const NAME: &str = "tagging";
-}
+/// The names of the two documents that are no XML: the JSON of the policy, and the name of the canned ACL.
+pub const POLICY: &str = "policy";
+pub const ACL: &str = "acl";
 
 /// Asks the service for the present record of a bucket.
 pub async fn record(bucket: &Bucket) -> S3Result<BucketRecord> {
@@ -37,9 +45,13 @@ pub async fn record(bucket: &Bucket) -> S3Result<BucketRecord> {
 
 /// Returns a setting, if the bucket has it.
 pub async fn load<T: Setting>(bucket: &Bucket) -> S3Result<Option<T>> {
-    let text = record(bucket).await?.documents.remove(T::NAME);
-    text.map(|text| T::deserialize(&mut Deserializer::new(&text)).map_err(S3Error::internal_error))
-        .transpose()
+    of(&record(bucket).await?)
+}
+
+/// Returns a setting, if the record has it.
+pub fn of<T: Setting>(record: &BucketRecord) -> S3Result<Option<T>> {
+    let text = record.documents.get(T::NAME);
+    text.map(|text| T::deserialize(&mut Deserializer::new(text)).map_err(S3Error::internal_error)).transpose()
 }
 
 /// The change that replaces a setting, or deletes it.
@@ -49,7 +61,12 @@ pub fn change<T: Setting>(setting: Option<&T>) -> Configure {
         setting.serialize(&mut Serializer::new(&mut text)).expect("a vector takes any text");
         text.into()
     });
-    Configure { document: T::NAME.to_owned(), text, ..Configure::default() }
+    change_text(T::NAME, text)
+}
+
+/// The change that replaces the document with this name, or deletes it.
+pub fn change_text(name: &str, text: Option<Bytes>) -> Configure {
+    Configure { document: name.to_owned(), text, ..Configure::default() }
 }
 
 /// Replaces a setting, or deletes it.

@@ -13,6 +13,10 @@ use s3s::dto::{ETag, Owner, StreamingBlob, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 use xsan_meta_core::proto::{Attributes, Value, Versioning};
 
+/// The last second of the year 9999. A later time has no form in HTTP.
+pub const UNIX_MS_MAX: u64 = 253_402_300_799_000;
+/// The region that S3 shows as an empty location.
+pub const DEFAULT_REGION: &str = "us-east-1";
 /// The only storage class.
 pub const STANDARD: &str = "STANDARD";
 
@@ -70,7 +74,22 @@ pub fn http_date(unix_ms: u64) -> String {
 
 /// A time of a request in milliseconds. Times before 1970 become 0.
 pub fn unix_ms(time: &Timestamp) -> u64 {
-    (format(time, TimestampFormat::EpochSeconds).parse::<f64>().unwrap_or_default() * 1000.0) as u64
+    (format(time, TimestampFormat::EpochSeconds).parse::<f64>().unwrap_or_default() * 1000.0).round() as u64
+}
+
+/// The time of this node.
+pub fn now_unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+/// A time with its milliseconds.
+pub fn exact_time(unix_ms: u64) -> Timestamp {
+    (UNIX_EPOCH + Duration::from_millis(unix_ms)).into()
+}
+
+/// A time in the form of RFC 3339.
+pub fn date_time(unix_ms: u64) -> String {
+    format(&exact_time(unix_ms), TimestampFormat::DateTime)
 }
 
 /// An ETag for a reply.

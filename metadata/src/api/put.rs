@@ -5,11 +5,13 @@ use md5::{Digest, Md5};
 use tonic::Streaming;
 use xsan_meta_core::limits::PARTS_MAX;
 use xsan_meta_core::proto::complete_upload::NamedPart;
-use xsan_meta_core::proto::{AbortUpload, Attributes, BeginUpload, CompleteUpload, Refusal, Rule, Stored};
+use xsan_meta_core::proto::{
+    AbortUpload, Attributes, BeginUpload, CompleteUpload, Condition, Refusal, Rule, Stored, Tag,
+};
 use xsan_meta_gateway::{Bucket, Content, Gateway, Writer};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::{NAME_BYTES_MAX, OBJECT_BYTES_MAX};
-use xsan_protocol::objects::key_problem;
+use xsan_protocol::objects::{is_object_header, is_plain_etag, key_problem};
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{ObjectInfo, PutHead, PutObjectRequest};
 
@@ -30,6 +32,11 @@ fn check(head: &PutHead, object: &str) -> Result<(), Refusal> {
         || !head.content_type.bytes().all(|byte| (b' '..=b'~').contains(&byte))
     {
         invalid("a content type has at most 256 characters of ASCII")
+    } else if head.metadata.as_ref().is_some_and(|all| !all.headers.keys().all(|name| is_object_header(name)))
+    {
+        invalid("the metadata has a header that S3 does not store")
+    } else if head.metadata.as_ref().is_some_and(|all| !all.etag.is_empty() && !is_plain_etag(&all.etag)) {
+        invalid("an ETag has up to 64 hexadecimal digits and '-'")
     } else if head.size_bytes.is_some_and(|bytes| bytes > OBJECT_BYTES_MAX) {
         Err(Refusal::new(Code::ObjectTooLarge, object))
     } else {
@@ -51,7 +58,11 @@ pub async fn run(
     check(&head, &object)?;
     // A write that names no version has seen none.
     let seen = Some(seen(&object, &head.seen)?.unwrap_or_default());
-    let rule = Rule { seen, request: head.request, condition: None };
+    let condition = head.metadata.as_ref().map(|all| match all.replaced_etag.as_str() {
+        "" => Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() },
+        etag => Condition { if_match: vec![etag.to_owned()], ..Condition::default() },
+    });
+    let rule = Rule { seen, request: head.request, condition, ..Rule::default() };
     let mut put = Put::new(gateway.bucket(&head.bucket).await?, head);
     loop {
         match next().await {
@@ -81,6 +92,8 @@ struct Put {
     bucket: Bucket,
     key: String,
     attributes: Attributes,
+    /// That of the original on another server.
+    etag: Option<String>,
     expected_bytes: Option<u64>,
     size_bytes: u64,
     /// Of the present part.
@@ -106,14 +119,19 @@ impl Drop for Put {
 impl Put {
     fn new(bucket: Bucket, head: PutHead) -> Self {
         let headers = (!head.content_type.is_empty()).then(|| (CONTENT_TYPE.to_owned(), head.content_type));
+        let metadata = head.metadata.unwrap_or_default();
+        let mut tags = Vec::from_iter(metadata.tags.into_iter().map(|(key, value)| Tag { key, value }));
+        tags.sort_by(|a, b| a.key.cmp(&b.key));
         Self {
+            etag: Some(metadata.etag).filter(|etag| !etag.is_empty()),
             writer: bucket.writer(head.size_bytes.map(|bytes| bytes.min(PART_BYTES))),
             bucket,
             key: head.key,
             attributes: Attributes {
-                headers: headers.into_iter().collect(),
-                tags: Vec::new(),
+                headers: metadata.headers.into_iter().chain(headers).collect(),
+                tags,
                 client_id: head.client_id,
+                ..Attributes::default()
             },
             expected_bytes: head.size_bytes,
             size_bytes: 0,
@@ -165,12 +183,16 @@ impl Put {
 
     async fn finish(&mut self, rule: Rule) -> Result<Stored, Refusal> {
         if self.upload.is_none() {
-            let content = self.end_content().await?;
+            let mut content = self.end_content().await?;
+            content.etag = self.etag.take().unwrap_or(content.etag);
             return self.bucket.put(self.key.clone(), self.attributes.clone(), rule, content).await;
         }
         let upload = self.store_part().await?;
         let (key, parts) = (self.key.clone(), std::mem::take(&mut self.parts));
-        let etag = format!("{}-{}", hex(&self.digests.finalize_reset()), parts.len());
+        let etag = self
+            .etag
+            .take()
+            .unwrap_or_else(|| format!("{}-{}", hex(&self.digests.finalize_reset()), parts.len()));
         let stored = self
             .bucket
             .call(CompleteUpload { key, upload, parts, etag, checksum: None, rule: Some(rule) })

@@ -87,7 +87,7 @@ impl Bucket {
     /// Makes one attempt.
     pub fn put(&mut self, key: u64, value: Vec<u8>) -> Result<()> {
         let head = PutHead { bucket: self.client.bucket.clone(), key: key.to_string(), ..PutHead::default() };
-        let put = Operation::Put(head, value);
+        let put = Operation::Put(head.into(), value);
         self.runtime.block_on(async {
             tokio::time::timeout(OPERATION_DEADLINE, self.client.attempt(&put)).await
         })??;
@@ -191,7 +191,7 @@ struct Client {
 }
 
 enum Operation {
-    Put(PutHead, Vec<u8>),
+    Put(Box<PutHead>, Vec<u8>),
     Get(GetObjectRequest),
 }
 
@@ -221,7 +221,7 @@ impl Client {
                     ..PutHead::default()
                 };
                 let (info, _) = self
-                    .repeat(&Operation::Put(head, content(key, *generation)))
+                    .repeat(&Operation::Put(head.into(), content(key, *generation)))
                     .await?
                     .context("a put has no reply")?;
                 *seen = vec![info.version];
@@ -298,7 +298,7 @@ impl Client {
             Operation::Put(head, data) => {
                 let chunks = data.chunks(OBJECT_CHUNK_MAX).map(|chunk| Body::Data(chunk.to_vec().into()));
                 let end = Body::End(PutEnd { size_bytes: data.len() as u64 });
-                let bodies = [Body::Head(head.clone())].into_iter().chain(chunks).chain([end]);
+                let bodies = [Body::Head(PutHead::clone(head))].into_iter().chain(chunks).chain([end]);
                 let messages: Vec<_> = bodies.map(|body| PutObjectRequest { body: Some(body) }).collect();
                 Ok((client.put_object(tokio_stream::iter(messages)).await?.into_inner(), Vec::new()))
             }

@@ -1,6 +1,9 @@
-//! S3 through real clients: boto3 and hand-made requests in `s3.py`, and rclone here.
+//! S3 through real clients: boto3 and hand-made requests in the Python of `s3/`, and programs here and in `s3/programs.rs`.
 //!
-//! `tools/setup tests` installs both. They get no variable, proxy or configuration file of the host.
+//! `tools/setup tests` installs them. They get no variable, proxy or configuration file of the host.
+
+#[path = "s3/programs.rs"]
+mod programs;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Security, program};
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
@@ -53,16 +56,25 @@ impl<'a> Servers<'a> {
         command
     }
 
-    fn run_boto3(&self, class: &str) {
+    /// The command that runs a class of cases, named as `MODULE.CLASS`.
+    fn python(&self, class: &str) -> Command {
         let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
         let python = tests.join("../target/s3-clients/bin/python");
         assert!(python.exists(), "boto3 is missing; run tools/setup tests");
         let mut command = self.client(python);
-        command.arg(tests.join("tests/process/s3.py")).arg(class).env("ENDPOINTS", self.endpoints.join(" "));
+        command.current_dir(tests.join("tests/process/s3")).args(["-B", "-m", "unittest", "-v", class]);
+        command.env("ENDPOINTS", self.endpoints.join(" "));
         command.env("SERVER_PID", self.cluster.node(0).child("xsan-meta").unwrap().pid.to_string());
         command.env("AWS_ACCESS_KEY_ID", &self.key[0]).env("AWS_SECRET_ACCESS_KEY", &self.key[1]);
         command.env("LIMITED_KEY", create_key(self.cluster, "limited", "limited-*").join(" "));
-        print!("{}", Answer::of(&mut command).unwrap().succeeded().unwrap().stdout);
+        command
+            .env("XSAN_CLI", program("xsan-cli"))
+            .env("XSAN_ADDRESS", self.cluster.node(0).control.to_string());
+        command
+    }
+
+    fn run_boto3(&self, class: &str) {
+        print!("{}", Answer::of(&mut self.python(class)).unwrap().succeeded().unwrap().stdout);
     }
 
     /// Runs rclone against one node. It repeats no request, so each error fails the test.
@@ -135,20 +147,72 @@ fn boto3_and_rclone_work_through_all_nodes() {
     let servers = Servers::start(&cluster);
     // The script mostly waits for the timeouts of stalled requests.
     std::thread::scope(|scope| {
-        scope.spawn(|| servers.run_boto3("ThreeNodes"));
+        scope.spawn(|| servers.run_boto3("calls.ThreeNodes"));
         servers.upload_in_parts(16);
         // Each of the two directories takes more than one page.
         servers.sync_keys(2100);
     });
 }
 
-#[test]
-fn a_node_bounds_its_memory_and_reports_a_full_cluster() {
+fn run_on_one_node(class: &str) {
     let cluster = Cluster::start_small(1).unwrap();
     for line in ["policy create one --replica-count 1", "bucket create one --policy one"] {
-        cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap().succeeded().unwrap();
+        cluster.run(line).unwrap();
     }
-    Servers::start(&cluster).run_boto3("OneNode");
+    Servers::start(&cluster).run_boto3(class);
+}
+
+#[test]
+fn a_node_bounds_its_memory_and_reports_a_full_cluster() {
+    run_on_one_node("bounds.OneNode");
+}
+
+#[test]
+fn a_full_cluster_uses_the_space_of_deleted_small_objects_again() {
+    run_on_one_node("bounds.SmallObjects");
+}
+
+#[test]
+fn a_slow_download_outlasts_the_wait_for_a_silent_client() {
+    run_on_one_node("bounds.SlowDownload");
+}
+
+#[test]
+fn locks_quotas_forms_encryption_notifications_and_syncs_work() {
+    let options = NodeOptions { file_size: "512MiB".to_owned(), ..NodeOptions::default() };
+    let cluster = Cluster::start_with(3, options).unwrap();
+    cluster.run("bucket create vault --store vault").unwrap();
+    let volumes =
+        Vec::from_iter(cluster.control().map().unwrap().volumes.into_iter().map(|volume| volume.name));
+    assert_eq!(volumes.len(), 2);
+    Answer::of(Servers::start(&cluster).python("features.Features").env("VAULT_VOLUMES", volumes.join(" ")))
+        .unwrap()
+        .succeeded()
+        .unwrap();
+}
+
+#[test]
+fn each_call_obeys_keys_tenants_and_policies() {
+    let options =
+        NodeOptions { file_size: "512MiB".to_owned(), security: Security::Secure, ..NodeOptions::default() };
+    let cluster = Cluster::start_with(3, options).unwrap();
+    cluster.create_user("operator", &["--role", "operator"]).unwrap();
+    cluster.create_user("web", &["--role", "tenant", "--prefix", "web-"]).unwrap();
+    let key = cluster.cli_as("web", &["--json", "key", "create", "web-key"]).unwrap().succeeded().unwrap();
+    let key: Value = serde_json::from_str(&key.stdout).unwrap();
+    let authority = cluster.directory().join("authority.pem");
+    fs::write(&authority, cluster.run("cluster authority").unwrap()).unwrap();
+    let servers = Servers::start(&cluster);
+    let mut python = servers.python("rights.Rights");
+    python
+        .env("ENDPOINTS", servers.endpoints.join(" ").replace("http:", "https:"))
+        .env("AWS_CA_BUNDLE", authority);
+    python
+        .env("TENANT_KEY", ["access_key", "secret_key"].map(|field| key[field].as_str().unwrap()).join(" "));
+    Answer::of(python.env("XSAN_CREDENTIALS", cluster.credentials_file("operator")))
+        .unwrap()
+        .succeeded()
+        .unwrap();
 }
 
 /// These take minutes with a debug build.

@@ -1,18 +1,20 @@
 //! `xsan-cli bucket`: its arguments, their execution and their text.
 
-use clap::{Subcommand, ValueEnum};
+use clap::{ArgGroup, Subcommand, ValueEnum};
 use xsan_client::view::bucket::{BucketInfoView, BucketView, PlanView};
 use xsan_client::view::json;
 use xsan_client::{ControlClient, ObjectClient};
 use xsan_nodekit::output::note;
 use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Retry;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{
-    self, BucketStatus, BucketUsage, CreateBucketRequest, ObjectStoreStatus, StoreKind,
+    self, BucketStatus, BucketUsage, ChangeBucketRequest, CreateBucketRequest, ObjectStoreStatus, StoreKind,
 };
+use xsan_transfer::sync::{self, SyncOptions, Synced};
 
 use super::store::{self, PolicyOptions};
-use super::{cold, has_user, require};
+use super::{cold, has_user, require, transfer, values};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, count, facts, table, time};
 
@@ -54,18 +56,46 @@ pub enum BucketCommand {
         #[command(flatten)]
         options: super::loss::AcceptOptions,
     },
-    /// Give the object store of a bucket another policy
-    #[command(after_help = "Examples:\n  xsan-cli bucket set photos --policy gold --dry-run\n  \
-        xsan-cli bucket set photos --policy gold\n\n\
-        If the policy asks for other replicas or devices, the data moves there while clients use it.")]
+    /// Change the quota of a bucket, the access to it, or the policy of its object store
+    #[command(
+        after_help = "Examples:\n  xsan-cli bucket set site --public-read\n  xsan-cli bucket set photos --quota 500GiB\n  \
+        xsan-cli bucket set photos --policy gold --dry-run\n  xsan-cli bucket set photos --policy gold\n\n\
+        If the policy asks for other replicas or devices, the data moves there while clients use it."
+    )]
+    #[command(group = ArgGroup::new("change").required(true).multiple(true).args(["policy", "public_read", "private", "quota", "remove_access_policy"]))]
     Set {
         /// Name of the bucket
         name: String,
         #[command(flatten)]
-        options: PolicyOptions,
+        rules: Rules,
+        /// Name of the policy
+        #[arg(long, value_name = "NAME", conflicts_with = "Rules")]
+        policy: Option<String>,
+        /// Change nothing. Only show what the policy would change, and what would move
+        #[arg(long, conflicts_with = "Rules")]
+        dry_run: bool,
         /// Also give the policy to the other buckets of its store. Without this, a store that has any is refused
-        #[arg(long)]
+        #[arg(long, conflicts_with = "Rules")]
         related: bool,
+    },
+    /// Copy the objects of a bucket on another S3 server. A repetition copies only what is missing or was put again
+    #[command(
+        after_help = "Example:\n  xsan-cli bucket sync s3://old-bucket photos --endpoint https://minio.example.org:9000\n\n\
+        AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY name a key of that server. The command copies the current versions,\n\
+        with their headers and tags. It deletes nothing, and keeps objects that are newer here."
+    )]
+    Sync {
+        /// s3://BUCKET, or s3://BUCKET/PREFIX. The keys of the copies do not have the prefix
+        #[arg(value_parser = source)]
+        source: String,
+        /// Name of a bucket of this cluster
+        name: String,
+        /// Address of the S3 server. AWS_REGION names its region, and AWS_CA_BUNDLE a file with its authority
+        #[arg(long, env = "AWS_ENDPOINT_URL", value_name = "URL", hide_env_values = true)]
+        endpoint: Option<String>,
+        /// Copy nothing. Only count the objects that would be copied
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Delete an empty bucket
     #[command(after_help = "Example:\n  xsan-cli bucket delete photos")]
@@ -79,6 +109,26 @@ pub enum BucketCommand {
         #[arg(long, short)]
         yes: bool,
     },
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Rules {
+    /// Let anyone get its objects through S3, without a key. A list still needs one
+    #[arg(long, conflicts_with = "private")]
+    public_read: bool,
+    /// End all public access, also by the ACLs of objects, and refuse new public policies and ACLs
+    #[arg(long)]
+    private: bool,
+    /// Most bytes of its objects, earlier versions and unfinished uploads together, or the word off
+    #[arg(long, value_name = "SIZE", value_parser = values::quota)]
+    quota: Option<u64>,
+    /// Remove the policy that S3 has set, for example one that locks every key out
+    #[arg(long)]
+    remove_access_policy: bool,
+}
+
+fn source(text: &str) -> Result<String, &'static str> {
+    text.strip_prefix("s3://").map(str::to_owned).ok_or("does not begin with s3://")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -140,9 +190,30 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 info(&status, usage, footprint.as_ref())
             })
         }
-        BucketCommand::Set { name, options, related } => {
+        BucketCommand::Sync { source, name, endpoint, dry_run } => {
+            let options = SyncOptions { source, s3: transfer::s3_settings(endpoint), bucket: name, dry_run };
+            let synced = sync::sync(client, &transfer::monitor(), options).await?;
+            Ok(if as_json { json(synced) } else { synced_text(synced, dry_run) })
+        }
+        BucketCommand::Set { name, rules, policy: None, .. } => {
+            let status = client.get_bucket(&name).await.about("bucket", &name)?;
+            client.require_level(FeatureLevel::BUCKET_RULES, &format!("bucket {name}")).await?;
+            let change = ChangeBucketRequest {
+                is_public: (rules.public_read || rules.private).then_some(rules.public_read),
+                quota_bytes: rules.quota,
+                removes_access_policy: rules.remove_access_policy,
+                ..ChangeBucketRequest::default()
+            };
+            let usage = ObjectClient::new(client).bucket(&name).change(change).await?;
+            Ok(if as_json {
+                json(BucketInfoView::of(&status, Some(&usage), None))
+            } else {
+                info(&status, Some(usage), None)
+            })
+        }
+        BucketCommand::Set { name, policy: Some(policy), dry_run: is_dry_run, related, .. } => {
             let BucketStatus { bucket, store } = client.get_bucket(&name).await.about("bucket", &name)?;
-            let is_dry_run = options.dry_run;
+            let options = PolicyOptions { policy, dry_run: is_dry_run };
             let change =
                 store::set_policy(client, store.unwrap_or_default(), &name, options, related, None).await?;
             let view = BucketView::of(&BucketStatus { bucket, store: Some(change.after.clone()) });
@@ -167,7 +238,7 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 };
                 uploads = usage.upload_count;
                 // A bucket with objects is refused.
-                if uploads > 0 && usage.object_count == 0 && has_user(yes) {
+                if uploads > 0 && usage.object_count + usage.earlier_count == 0 && has_user(yes) {
                     require(&format!("Delete bucket {name} and {}?", count(uploads, "unfinished upload")))?;
                 }
                 bucket.delete_bucket().await?;
@@ -179,6 +250,15 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
             })
         }
     }
+}
+
+fn synced_text(synced: Synced, is_dry_run: bool) -> String {
+    let verb = if is_dry_run { "would be copied" } else { "copied" };
+    let newer = Some(synced.newer_count)
+        .filter(|count| *count > 0)
+        .map(|count| format!(", {count} kept because they are newer here"));
+    let (objects, size) = (count(synced.copied_count, "object"), Amount(synced.copied_bytes));
+    format!("{objects} with {size} {verb}; {} equal{}", synced.equal_count, newer.unwrap_or_default())
 }
 
 fn list(buckets: Vec<BucketView>) -> String {
@@ -205,8 +285,25 @@ fn info(status: &BucketStatus, usage: Option<BucketUsage>, footprint: Option<&pr
     if let Some(usage) = usage {
         lines.push(("Objects", usage.object_count.to_string()));
         lines.push(("Size", Amount(usage.size_bytes).to_string()));
-        lines.push(("Uploads", format!("{} unfinished", usage.upload_count)));
-        lines.push(("Versioning", usage.versioning));
+        let with_size = |bytes| if bytes > 0 { format!(", with {}", Amount(bytes)) } else { String::new() };
+        if usage.earlier_count > 0 {
+            lines.push((
+                "Earlier",
+                format!("{}{}", count(usage.earlier_count, "version"), with_size(usage.earlier_bytes)),
+            ));
+        }
+        lines
+            .push(("Uploads", format!("{} unfinished{}", usage.upload_count, with_size(usage.upload_bytes))));
+        if usage.quota_bytes > 0 {
+            let used = Amount(usage.size_bytes + usage.earlier_bytes + usage.upload_bytes);
+            lines.push(("Quota", format!("{used} of {} used", Amount(usage.quota_bytes))));
+        }
+        lines.push((
+            "Versioning",
+            usage.versioning + if usage.has_object_lock { ", with object lock" } else { "" },
+        ));
+        let policy = if usage.has_access_policy { ", with an access policy" } else { "" };
+        lines.push(("Access", format!("{}{policy}", if usage.is_public { "public" } else { "private" })));
     }
     lines.extend(cold::facts(footprint, "in the whole store"));
     facts(&lines)

@@ -6,6 +6,7 @@ use clap::{Subcommand, ValueEnum};
 use xsan_client::ControlClient;
 use xsan_client::view::cluster::{SettingsView, StatusView};
 use xsan_client::view::json;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::ChangeSettingsRequest;
 
 use super::values::{interval, interval_or_off, percent, rate};
@@ -64,6 +65,12 @@ pub enum Setting {
     SlowNodes {
         #[arg(ignore_case = true)]
         value: SlowNodes,
+    },
+    /// Choose whether policies and ACLs can make buckets public
+    #[command(after_help = "Example:\n  xsan-cli cluster set public-access block")]
+    PublicAccess {
+        #[arg(ignore_case = true)]
+        value: PublicAccess,
     },
     /// Set how far new replicas may fill a store. The rest stays free for writes of clients
     #[command(after_help = "Example:\n  xsan-cli cluster set fill-limit 90%")]
@@ -142,6 +149,14 @@ pub enum SlowNodes {
     Demote,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum PublicAccess {
+    /// Each bucket decides
+    Allow,
+    /// Requests without a signature are refused, and so are new public policies and ACLs. Old ones have no effect
+    Block,
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool) -> Result<String, Failure> {
     match command {
@@ -150,6 +165,10 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
             Ok(if as_json { json(StatusView::of(&status)) } else { show::cluster_status(&status) })
         }
         ClusterCommand::Set { setting } => {
+            if matches!(setting, Setting::PublicAccess { .. }) {
+                // A node of an older release would ignore it.
+                client.require_level(FeatureLevel::BUCKET_RULES, "setting public-access").await?;
+            }
             let settings = client.change_settings(change(&setting)).await?;
             Ok(if as_json { json(SettingsView::of(&settings)) } else { show::settings(&settings) })
         }
@@ -167,6 +186,7 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
     match setting {
         Setting::DownOutInterval { value } => change.down_out_interval_ms = ms(value),
         Setting::SlowNodes { value } => change.demote_slow_nodes = Some(*value == SlowNodes::Demote),
+        Setting::PublicAccess { value } => change.blocks_public_access = Some(*value == PublicAccess::Block),
         Setting::FillLimit { value } => change.fill_limit_percent = *value,
         Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),

@@ -1,15 +1,17 @@
 //! `xsan-cli key`: the access keys of S3 clients.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
+use clap::builder::NonEmptyStringValueParser;
 use tokio::time::timeout;
 use xsan_client::ControlClient;
 use xsan_client::view::bucket::{KeyView, NewKeyView};
 use xsan_client::view::json;
-use xsan_protocol::proto::AccessKey;
+use xsan_protocol::proto::{AccessKey, CreateKeyRequest};
 
-use super::NoQuestion;
+use super::{NoQuestion, secret};
 use crate::failure::{About, Failure};
 use crate::text::{Text, facts, table, time};
 
@@ -24,9 +26,24 @@ pub enum KeyCommand {
     Create {
         /// Name of the key
         name: String,
-        /// Buckets that the key may use, create and delete, separated by commas; * matches any text [default: all]
-        #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
-        buckets: Vec<String>,
+        #[command(flatten)]
+        rights: Rights,
+    },
+    /// Add an access key of another S3 server, so that its clients keep their settings
+    #[command(
+        after_help = "Example:\n  xsan-cli key import app --access-key app-prod --secret-file secret --buckets 'app*'"
+    )]
+    Import {
+        /// Name of the key
+        name: String,
+        /// Its id: 3 to 128 letters, digits, '.', '_', '-' and '@'
+        #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+        access_key: String,
+        /// File with its secret of 8 to 128 bytes; - is standard input
+        #[arg(long, value_name = "FILE")]
+        secret_file: PathBuf,
+        #[command(flatten)]
+        rights: Rights,
     },
     /// List access keys, without their secrets
     #[command(after_help = "Example:\n  xsan-cli key list")]
@@ -41,11 +58,41 @@ pub enum KeyCommand {
     },
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub struct Rights {
+    /// Buckets that the key may use, create and delete, separated by commas; * matches any text [default: all]
+    #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
+    buckets: Vec<String>,
+    /// Let it only read and list them
+    #[arg(long)]
+    read_only: bool,
+}
+
+impl Rights {
+    fn request(self, name: &str) -> CreateKeyRequest {
+        CreateKeyRequest {
+            name: name.to_owned(),
+            buckets: self.buckets,
+            read_only: self.read_only,
+            ..Default::default()
+        }
+    }
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> Result<String, Failure> {
     match command {
-        KeyCommand::Create { name, buckets } => {
-            let key = client.create_key(&name, &buckets).await.about("key", &name)?;
+        KeyCommand::Import { name, access_key, secret_file, rights } => {
+            let request = CreateKeyRequest {
+                access_key,
+                secret_key: secret::read(&secret_file)?,
+                ..rights.request(&name)
+            };
+            let key = client.add_key(request).await.about("key", &name)?;
+            Ok(if as_json { json(KeyView::of(&key)) } else { format!("key {name} imported") })
+        }
+        KeyCommand::Create { name, rights } => {
+            let key = client.add_key(rights.request(&name)).await.about("key", &name)?;
             // The key exists, so no error may keep its secret from the user.
             let gateways = timeout(ENDPOINT_WAIT, client.list_gateways()).await.ok().and_then(Result::ok);
             let view = NewKeyView::of(&key, &gateways.unwrap_or_default());
@@ -66,10 +113,14 @@ pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> 
     }
 }
 
+fn buckets(key: &KeyView) -> String {
+    format!("{}{}", key.buckets.join(","), if key.read_only { " (read-only)" } else { "" })
+}
+
 fn created(view: NewKeyView) -> String {
     let mut lines = vec![
         ("Key", view.key.name.to_owned()),
-        ("Buckets", view.key.buckets.join(",")),
+        ("Buckets", buckets(&view.key)),
         ("Access key", view.key.access_key.to_owned()),
         ("Secret key", view.secret_key.to_owned()),
     ];
@@ -82,7 +133,7 @@ fn list(keys: &[AccessKey]) -> String {
         return String::from("no keys");
     }
     let row = |key: &AccessKey| {
-        vec![key.name.clone(), key.access_key.clone(), key.buckets.join(","), time(key.created_unix_ms)]
+        vec![key.name.clone(), key.access_key.clone(), buckets(&KeyView::of(key)), time(key.created_unix_ms)]
     };
     table(&[Text("KEY"), Text("ACCESS KEY"), Text("BUCKETS"), Text("CREATED")], keys.iter().map(row))
 }

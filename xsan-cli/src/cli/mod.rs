@@ -35,6 +35,7 @@ mod progress;
 mod properties;
 mod schedule;
 mod scrub;
+mod secret;
 mod setup;
 mod shell;
 mod signals;
@@ -51,6 +52,7 @@ mod values;
 mod vm;
 mod volume;
 mod wait;
+mod webhook;
 
 use crate::connection::{Connection, completion, parse};
 use crate::failure::{Failure, Shown, block_on, finish};
@@ -153,7 +155,7 @@ pub enum Command {
         #[command(subcommand)]
         command: backup::BackupCommand,
     },
-    /// Create, show and delete buckets, which hold objects
+    /// Create, show, change and delete buckets, which hold objects
     Bucket {
         #[command(subcommand)]
         command: bucket::BucketCommand,
@@ -167,6 +169,11 @@ pub enum Command {
     Key {
         #[command(subcommand)]
         command: key::KeyCommand,
+    },
+    /// Set, show and delete the webhooks that get the notifications of buckets
+    Webhook {
+        #[command(subcommand)]
+        command: webhook::WebhookCommand,
     },
     /// Create, show and delete file systems, which many hosts can mount
     Fs {
@@ -281,6 +288,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Snapshot { command } => snapshot::run(client, command, as_json).await?,
         Command::Bucket { command } => bucket::run(client, command, as_json).await?,
         Command::Object { command } => object::run(client, command, as_json).await?,
+        Command::Webhook { command } => webhook::run(client, command, as_json).await?,
         Command::Key { command } => key::run(client, command, as_json).await?,
         Command::Fs { command } => fs::run(client, command, as_json).await?,
         Command::File { command } => file::run(client, command, as_json).await?,

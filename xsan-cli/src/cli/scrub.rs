@@ -223,6 +223,7 @@ mod tests {
                 home_delay_ms: 3_600_000,
                 link_trust_delay_ms: 30_000,
                 group_count_delay_ms: Some(3_600_000),
+                blocks_public_access: false,
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

@@ -15,7 +15,7 @@ use crate::text::count;
 pub struct PolicyOptions {
     /// Name of the policy
     #[arg(long, value_name = "NAME")]
-    policy: String,
+    pub policy: String,
     /// Change nothing. Only show what would change, and what would move
     #[arg(long)]
     pub dry_run: bool,

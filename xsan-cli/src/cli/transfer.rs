@@ -31,7 +31,7 @@ impl Observer for Terminal {
     fn on_progress(&self, stage: Stage, progress: xsan_transfer::Progress) {
         let mut line = self.line();
         line.what = match stage {
-            Stage::BackUpVolume => "copied",
+            Stage::BackUpVolume | Stage::Sync => "copied",
             Stage::BackUpFiles => "read",
             Stage::Restore => "restored",
             Stage::Import => "imported",

@@ -95,3 +95,12 @@ pub fn cold_after(text: &str) -> Result<u64, String> {
         _ => Err(format!("is longer than {}", crate::text::interval(*COLD_AFTER_MS.end()))),
     }
 }
+
+/// Parses a size, or the word `off`, which means zero.
+pub fn quota(text: &str) -> Result<u64, String> {
+    match size::parse(text) {
+        _ if text == "off" => Ok(0),
+        Ok(0) => Err("is not more than 0; the word off removes the quota".to_owned()),
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}

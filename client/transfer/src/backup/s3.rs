@@ -1,7 +1,8 @@
-//! The objects of a repository in an S3 bucket. `rusty-s3` signs the requests, and `ureq` sends them.
+//! A bucket of an S3 server, as a repository or as the source of a copy. `rusty-s3` signs the requests, and `ureq` sends them.
 //!
 //! No message has a signed URL.
 
+pub mod objects;
 mod pages;
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,6 @@ use std::time::Duration;
 use std::{io, thread};
 
 use md5::{Digest, Md5};
-use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use ureq::http::{HeaderMap, Response};
 use ureq::{Agent, Body};
@@ -21,6 +21,7 @@ use xsan_protocol::backoff::Backoff;
 use super::repository::{FILE_BYTES_MAX, Listed};
 use crate::http::HttpSettings;
 use crate::monitor::Monitor;
+use objects::Listing;
 use pages::Pages;
 
 const SIGNED_FOR: Duration = Duration::from_secs(900);
@@ -122,32 +123,48 @@ impl Bucket {
         self.bucket.base_url().origin().ascii_serialization()
     }
 
-    /// Sends a request until it has an answer that another attempt would not change.
     fn send(
         &self,
         request: impl Fn() -> Result<Response<Body>, ureq::Error>,
     ) -> io::Result<(HeaderMap, Vec<u8>)> {
+        self.exchange(request, |mut response| {
+            let body = response.body_mut().with_config().limit(FILE_BYTES_MAX).read_to_vec()?;
+            Ok((response.into_parts().0.headers, body))
+        })
+    }
+
+    /// Sends a request until it has an answer that another attempt would not change. `take` gets a successful one.
+    fn exchange<T>(
+        &self,
+        request: impl Fn() -> Result<Response<Body>, ureq::Error>,
+        take: impl Fn(Response<Body>) -> Result<T, ureq::Error>,
+    ) -> io::Result<T> {
         let attempt = || {
             let mut response = request()?;
             if response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true") {
                 self.has_versions.store(true, Ordering::Relaxed);
             }
-            let body = response.body_mut().with_config().limit(FILE_BYTES_MAX).read_to_vec()?;
-            Ok((response.status(), response.into_parts().0.headers, body))
+            if response.status().is_success() {
+                return take(response).map(Ok);
+            }
+            Ok(Err((
+                response.status(),
+                response.body_mut().with_config().limit(FILE_BYTES_MAX).read_to_vec()?,
+            )))
         };
         let mut backoff = BACKOFF;
         let mut pauses = std::iter::repeat_with(|| backoff.next_delay()).take(RETRIES_MAX);
         loop {
             let (may_pass, error) = match attempt() {
-                Ok((status, headers, body)) if status.is_success() => return Ok((headers, body)),
-                Ok((status, ..)) if status.is_redirection() => {
+                Ok(Ok(taken)) => return Ok(taken),
+                Ok(Err((status, _))) if status.is_redirection() => {
                     let text = format!(
                         "{} answers {status}; name the endpoint and region of the bucket",
                         self.server()
                     );
                     (false, io::Error::other(text))
                 }
-                Ok((status, _, body)) => {
+                Ok(Err((status, body))) => {
                     let body = String::from_utf8_lossy(&body);
                     let field = |name: &str| {
                         Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.to_owned())
@@ -158,6 +175,7 @@ impl Bucket {
                         _ if code == "NoSuchKey" => io::ErrorKind::NotFound,
                         // Servers differ in their status for a locked version.
                         400 | 403 | 409 => io::ErrorKind::PermissionDenied,
+                        412 => io::ErrorKind::InvalidData,
                         _ => io::ErrorKind::Other,
                     };
                     let error = io::Error::new(
@@ -246,27 +264,10 @@ impl Bucket {
 
     /// Returns all names that begin with `start`, with their sizes.
     pub fn list(&self, start: &str) -> io::Result<Vec<Listed>> {
-        let (mut names, mut action) = (Vec::new(), self.bucket.list_objects_v2(Some(&self.credentials)));
-        action.with_prefix(self.key(start));
-        let mut pages = Pages::of(self.server());
-        loop {
-            let text = String::from_utf8_lossy(&self.fetch(action.sign(SIGNED_FOR).as_str())?).into_owned();
-            let page = ListObjectsV2::parse_response(&text).map_err(|_| {
-                io::Error::other(format!("{} does not answer as a server of S3", self.server()))
-            })?;
-            pages.check_whole(&text)?;
-            names.extend(
-                page.contents.iter().filter_map(|object| {
-                    Some((object.key.strip_prefix(&self.prefix)?.to_owned(), object.size))
-                }),
-            );
-            match page.next_continuation_token {
-                Some(token) => {
-                    pages.check_progress(&token, page.contents.is_empty())?;
-                    action.with_continuation_token(token);
-                }
-                None => return Ok(names),
-            }
+        let (mut names, mut listing) = (Vec::new(), Listing::new(self, start));
+        while let Some(page) = listing.next_page(self)? {
+            names.extend(page.into_iter().map(|object| (object.name, object.size_bytes)));
         }
+        Ok(names)
     }
 }

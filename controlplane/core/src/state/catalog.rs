@@ -1,4 +1,4 @@
-//! The catalog: buckets, access keys, and the services of stores. `stores` creates and changes the stores.
+//! The catalog: buckets, access keys, webhooks, and the services of stores. `stores` creates and changes the stores.
 //!
 //! Invariants
 //! - Each bucket has a store, which is no file system.
@@ -8,15 +8,17 @@
 use std::sync::Arc;
 
 use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::limits::{ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX};
+use xsan_protocol::limits::{
+    ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX, WEBHOOKS_MAX,
+};
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::{GATEWAY_OWNER, bucket_name_problem, is_internal};
 use xsan_protocol::proto::{
     self, AccessKey, Bucket, Catalog, FenceGatewayRequest, MetaProcess, ObjectStore, RemoveBucketRequest,
-    StoreKind,
+    StoreKind, Webhook,
 };
 
-use super::command::{AddBucket, Appoint, CommandError, RemoveKey, Reply};
+use super::command::{AddBucket, Appoint, BlockPublicAccess, CommandError, RemoveKey, Reply};
 use super::error::StateError;
 use super::policy::DEFAULT;
 use super::stores::NewStore;
@@ -143,6 +145,9 @@ impl ClusterState {
             .find(|known| known.name == key.name || known.access_key == key.access_key)
         {
             Some(known) if known == key => {}
+            Some(known) if known.name != key.name => {
+                return Err(invalid("another key has its id".to_owned()));
+            }
             Some(_) => return Err(StateError::CatalogExists { what: "key", name: key.name.clone() }),
             None if self.catalog.keys.len() >= ACCESS_KEYS_MAX => {
                 return Err(StateError::CatalogFull { what: "keys", max: ACCESS_KEYS_MAX });
@@ -161,6 +166,48 @@ impl ClusterState {
             self.change_catalog(touched).keys.remove(index);
         }
         Ok(Reply::Done)
+    }
+
+    pub(super) fn set_webhook(&mut self, new: &Webhook, touched: &mut Touched) -> Result<Reply, StateError> {
+        check_name("webhook", &new.name)?;
+        match self.catalog.webhooks.binary_search_by(|known| known.name.cmp(&new.name)) {
+            Ok(index) => self.change_catalog(touched).webhooks[index] = new.clone(),
+            Err(_) if self.catalog.webhooks.len() >= WEBHOOKS_MAX => {
+                return Err(StateError::CatalogFull { what: "webhooks", max: WEBHOOKS_MAX });
+            }
+            Err(index) => self.change_catalog(touched).webhooks.insert(index, new.clone()),
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_webhook(
+        &mut self,
+        remove: &proto::DeleteWebhookRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        if self.catalog.webhook(&remove.name).is_some() {
+            self.change_catalog(touched).webhooks.retain(|known| known.name != remove.name);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn block_public_access(
+        &mut self,
+        block: &BlockPublicAccess,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        if self.catalog.blocks_public_access != block.is_blocked {
+            self.change_catalog(touched).blocks_public_access = block.is_blocked;
+        }
+        Ok(Reply::Done)
+    }
+
+    /// Whether all data of a store is on encrypted devices, and stays there.
+    pub fn is_encrypted(&self, store: &ObjectStore) -> bool {
+        [store.metadata_volume, store.data_volume].into_iter().all(|id| {
+            let volume = &self.map.volumes[&VolumeId(id)];
+            [volume.pool, self.destination(volume)].iter().all(|pool| self.map.pools[pool].encrypted)
+        })
     }
 
     pub(super) fn set_meta_process(

@@ -437,6 +437,15 @@ fn a_store_without_a_service_and_a_node_without_a_gateway_are_reported() {
 }
 
 #[test]
+fn a_webhook_that_fails_is_reported() {
+    let (state, mut answers) = (state(3, 3), answers(3, &[]));
+    let (code, object) = ("WEBHOOK_FAILING", "object store default");
+    let finding = proto::HostFinding { code: code.into(), object: object.into(), ..Default::default() };
+    answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
+    assert_eq!(Vec::from_iter(found(&state, answers).into_iter().map(|(code, _)| code)), [code]);
+}
+
+#[test]
 fn a_store_that_has_lost_data_is_reported() {
     let mut state = state(3, 3);
     state.apply(&sample::add_file_system("home", ""));

@@ -4,20 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Walk, scan};
 use crate::error::Fault;
-use crate::keys::{self, COUNTS, GARBAGE, INDEXES, Named, PARTS};
+use crate::keys::{self, COUNTS, GARBAGE, INDEXES, Named, PARTS, USERS};
 use crate::proto::{Counts, Entry, Number, Part, Upload, Value};
-
-/// The values, bytes and uploads of a bucket.
-type Sums = (u64, u64, u64);
 
 struct Check<'a, 'w> {
     walk: &'w mut Walk<'a>,
     /// The contents that have a part.
     stored: BTreeSet<u64>,
-    /// The contents of values and uploads.
-    owned: BTreeSet<u64>,
-    /// By bucket.
-    sums: BTreeMap<u64, Sums>,
+    /// The number of values and uploads that use each content.
+    owned: BTreeMap<u64, u64>,
+    /// By bucket, without the counters of nodes.
+    sums: BTreeMap<u64, Counts>,
 }
 
 pub(super) fn check(walk: &mut Walk) -> Result<(), Fault> {
@@ -26,6 +23,7 @@ pub(super) fn check(walk: &mut Walk) -> Result<(), Fault> {
     check.parts()?;
     check.values()?;
     check.uploads()?;
+    check.users()?;
     check.strays()?;
     check.counts()
 }
@@ -65,18 +63,40 @@ impl Check<'_, '_> {
             );
             self.own(value.content);
         }
-        let (values, bytes, _) = self.sums.entry(bucket).or_default();
-        (*values, *bytes) = (*values + u64::from(!value.is_delete_marker), *bytes + value.size_bytes);
+        let sums = self.sums.entry(bucket).or_default();
+        (sums.values, sums.bytes) =
+            (sums.values + u64::from(!value.is_delete_marker), sums.bytes + value.size_bytes);
+        if value.is_earlier {
+            (sums.earlier_values, sums.earlier_bytes) =
+                (sums.earlier_values + 1, sums.earlier_bytes + value.size_bytes);
+        }
     }
 
     fn own(&mut self, content: u64) {
-        self.walk.expect(self.owned.insert(content), format_args!("content {content} has two owners"));
+        *self.owned.entry(content).or_default() += 1;
+    }
+
+    fn users(&mut self) -> Result<(), Fault> {
+        let mut counted = BTreeMap::from_iter(self.owned.keys().map(|content| (*content, 1)));
+        scan(self.walk.txn, USERS, |key, Number { value }| {
+            counted.insert(keys::first_number(key), value);
+            Ok(())
+        })?;
+        for (content, users) in counted {
+            let found = self.owned.get(&content).copied().unwrap_or(0);
+            self.walk.expect(
+                found == users,
+                format_args!("content {content} has {found} owners, and counts {users}"),
+            );
+        }
+        Ok(())
     }
 
     fn uploads(&mut self) -> Result<(), Fault> {
         scan(self.walk.txn, &[Named::Uploads as u8], |key, upload: Upload| {
             self.own(upload.id);
-            self.sums.entry(keys::first_number(key)).or_default().2 += 1;
+            let sums = self.sums.entry(keys::first_number(key)).or_default();
+            (sums.uploads, sums.upload_bytes) = (sums.uploads + 1, sums.upload_bytes + upload.size_bytes());
             Ok(())
         })
     }
@@ -84,33 +104,31 @@ impl Check<'_, '_> {
     /// Finds the parts and indexes that would never be freed.
     fn strays(&mut self) -> Result<(), Fault> {
         scan(self.walk.txn, GARBAGE, |key, ()| {
-            self.owned.insert(keys::first_number(key));
+            self.owned.entry(keys::first_number(key)).or_default();
             Ok(())
         })?;
         scan(self.walk.txn, INDEXES, |key, ()| {
             self.stored.insert(keys::first_number(key));
             Ok(())
         })?;
-        for content in self.stored.difference(&self.owned) {
+        for content in self.stored.iter().filter(|content| !self.owned.contains_key(content)) {
             self.walk.problem(format_args!("content {content} belongs to no value, upload or garbage"));
         }
         Ok(())
     }
 
     fn counts(&mut self) -> Result<(), Fault> {
-        scan(self.walk.txn, COUNTS, |key, Counts { values, bytes, uploads, .. }| {
-            let (bucket, counted) = (keys::first_number(key), (values, bytes, uploads));
+        scan(self.walk.txn, COUNTS, |key, counts: Counts| {
+            let (bucket, counted) = (keys::first_number(key), Counts { counters: BTreeMap::new(), ..counts });
             let found = self.sums.remove(&bucket).unwrap_or_default();
             self.walk.expect(
                 counted == found,
-                format_args!(
-                    "bucket {bucket} counts {counted:?} values, bytes and uploads, and has {found:?}"
-                ),
+                format_args!("bucket {bucket} counts {counted:?}, and has {found:?}"),
             );
             Ok(())
         })?;
         // A bucket with delete markers only has never counted anything.
-        for (bucket, _) in self.sums.iter().filter(|(_, sums)| **sums != Sums::default()) {
+        for (bucket, _) in self.sums.iter().filter(|(_, sums)| **sums != Counts::default()) {
             self.walk.problem(format_args!("bucket {bucket} has no counts"));
         }
         Ok(())

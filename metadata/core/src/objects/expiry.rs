@@ -2,14 +2,16 @@
 //!
 //! A sweep visits all buckets in small steps, each in one transaction. Its place is not logged: a successor starts again.
 
+use xsan_protocol::error::Code;
+
 use super::{Bucket, Origin};
 use crate::error::{Fault, Stop};
 use crate::keys::{self, BUCKETS, Key, Named};
+use crate::limits::DAY_MS;
 use crate::proto::list::Kind;
 use crate::proto::{BucketName, BucketRecord, Deletion, ExpiryRule, Upload, Value};
 use crate::tables::Transaction;
 
-const DAY_MS: u64 = 24 * 3600 * 1000;
 /// One step visits about this many records. Each may become one deletion.
 const VISITS: usize = 100;
 
@@ -56,14 +58,14 @@ impl Default for Place {
 
 impl Sweep {
     /// Makes one step. Returns `None` behind the last bucket.
-    pub fn step(mut self, txn: &mut Transaction, unix_ms: u64) -> Result<Option<Self>, Stop> {
+    pub fn step(mut self, txn: &mut Transaction, origin: Origin) -> Result<Option<Self>, Stop> {
         let mut visits = 0;
         while let Some((key, record)) =
             txn.first::<BucketRecord>(BUCKETS, &keys::with(BUCKETS, self.bucket))?
         {
             let name = BucketName { id: keys::last_number(&key), ..BucketName::default() };
             let has_work = record.is_closed || !record.rules.is_empty();
-            let bucket = Bucket { name: &name, record, origin: Origin { unix_ms, ..Origin::default() } };
+            let bucket = Bucket { name: &name, record, origin };
             let mut place =
                 has_work.then(|| if name.id == self.bucket { self.place } else { Place::default() });
             while let Some(here) = place {
@@ -107,7 +109,7 @@ impl Bucket<'_> {
                 let latest = self.find(txn, &key, &self.entry(txn, &key)?, None)?.unwrap_or_default();
                 if self.has_expired(txn, &key, &latest)? {
                     let version = latest.is_delete_marker.then(|| latest.version());
-                    self.delete_one(txn, &Deletion { key: key.clone(), version, rule: None })?;
+                    self.expire(txn, &key, version)?;
                 }
                 Ok(Some(Place::Versions { key, id: latest.id, unix_ms: latest.modified_unix_ms, newer: 0 }))
             }
@@ -124,10 +126,7 @@ impl Bucket<'_> {
                     .filter_map(|rule| rule.earlier_days)
                     .min();
                 if days.is_some_and(|days| end_of_days(unix_ms, days) <= now) {
-                    self.delete_one(
-                        txn,
-                        &Deletion { key: key.clone(), version: Some(value.version()), rule: None },
-                    )?;
+                    self.expire(txn, &key, Some(value.version()))?;
                 }
                 Ok(Some(Place::Versions {
                     key,
@@ -136,6 +135,22 @@ impl Bucket<'_> {
                     newer: newer + 1,
                 }))
             }
+        }
+    }
+
+    /// A locked value stays until a later sweep, and so does one whose notice has no room.
+    fn expire(&self, txn: &mut Transaction, key: &str, version: Option<u64>) -> Result<(), Stop> {
+        match self.delete_one(
+            txn,
+            &Deletion { key: key.to_owned(), version, rule: None },
+            "LifecycleExpiration",
+        ) {
+            Err(Stop::Refused(refusal))
+                if matches!(refusal.reason(), Code::ObjectLocked | Code::WebhookBehind) =>
+            {
+                Ok(())
+            }
+            result => result.map(drop),
         }
     }
 

@@ -26,7 +26,10 @@ impl Bucket<'_> {
     fn end_upload(&self, txn: &mut Transaction, key: &str, id: u64) -> Result<Upload, Stop> {
         let upload = self.upload(txn, key, id)?;
         txn.delete(self.place_of_upload(key, id));
-        self.count(txn, |counts| counts.uploads -= 1)?;
+        self.count(txn, |counts| {
+            (counts.uploads, counts.upload_bytes) =
+                (counts.uploads - 1, counts.upload_bytes - upload.size_bytes());
+        })?;
         Ok(upload)
     }
 
@@ -36,6 +39,7 @@ impl Bucket<'_> {
             id: txn.new_id(),
             begun_unix_ms: self.origin.unix_ms,
             attributes: begin.attributes.clone(),
+            size_bytes: self.counts_all().then_some(0),
         };
         txn.put(self.place_of_upload(&begin.key, upload.id), &upload);
         self.count(txn, |counts| counts.uploads += 1)?;
@@ -43,13 +47,19 @@ impl Bucket<'_> {
     }
 
     pub(super) fn put_part(&self, txn: &mut Transaction, put: &PutPart) -> Result<(), Stop> {
-        self.upload(txn, &put.key, put.upload)?;
+        let upload = self.upload(txn, &put.key, put.upload)?;
         let part = Part { modified_unix_ms: self.origin.unix_ms, ..put.part.clone().unwrap_or_default() };
         if !(1..=PARTS_MAX).contains(&part.number) {
             let reason = format!("part number {} is not between 1 and {PARTS_MAX}", part.number);
             return Err(Refusal::because(Code::InvalidArgument, self.object_of(&put.key), reason).into());
         }
-        contents::put_part(txn, self.origin.session, put.upload, &part)
+        let replaced = contents::put_part(txn, self.origin.session, put.upload, &part)?;
+        if let Some(before) = upload.size_bytes {
+            let size_bytes = Some(before + part.size_bytes - replaced);
+            txn.put(self.place_of_upload(&put.key, put.upload), &Upload { size_bytes, ..upload });
+            self.count(txn, |counts| counts.upload_bytes = counts.upload_bytes + part.size_bytes - replaced)?;
+        }
+        Ok(())
     }
 
     pub(super) fn abort_upload(&self, txn: &mut Transaction, key: &str, id: u64) -> Result<(), Stop> {
@@ -89,7 +99,7 @@ impl Bucket<'_> {
             }
             txn.put(keys::index(content), &PartIndex { parts });
             contents::mark_garbage(txn, content, true);
-            self.store(txn, key, value, &rule)
+            self.store(txn, key, value, &rule, "CompleteMultipartUpload")
         })?;
         if !is_new && stored.value.as_ref().is_none_or(|value| value.content != content) {
             self.abort_upload(txn, key, content)?;
@@ -111,7 +121,7 @@ impl Bucket<'_> {
             let part = part
                 .filter(|part| part.etag == named.etag)
                 .ok_or_else(|| refuse(Code::PartInvalid, named.number))?;
-            sizes.push(PartSize { number: part.number, size_bytes: part.size_bytes });
+            sizes.push(PartSize { number: part.number, size_bytes: part.size_bytes, nonce: part.nonce });
         }
         match sizes[..sizes.len() - 1].iter().find(|part| part.size_bytes < PART_BYTES_MIN) {
             Some(small) => Err(refuse(Code::PartTooSmall, small.number).into()),

@@ -18,7 +18,7 @@ use crate::limits::{ATTRIBUTES_BYTES_MAX, DELETIONS_MAX, INLINE_BYTES_MAX};
 use crate::proto::deleted::Outcome;
 use crate::proto::{
     Attributes, Delete, Deleted, Deletion, Dot, Entry, Found, GetPart, LookUp, Part, PartIndex, Put, Refusal,
-    Rule, SetTags, Stored, Value, Versioning,
+    Rule, SetTags, Share, Stored, Value, Versioning,
 };
 use crate::tables::Transaction;
 use crate::{contents, sessions, space};
@@ -95,23 +95,43 @@ impl Bucket<'_> {
         }
     }
 
-    fn archive(&self, txn: &mut Transaction, key: &str, value: &Value) {
+    /// Adds a value to the count of earlier versions, or removes it.
+    pub(super) fn count_as_earlier(
+        &self,
+        txn: &mut Transaction,
+        value: &mut Value,
+        is_earlier: bool,
+    ) -> Result<(), Fault> {
+        if value.is_delete_marker || std::mem::replace(&mut value.is_earlier, is_earlier) == is_earlier {
+            return Ok(());
+        }
+        let change = |sum: u64, amount: u64| if is_earlier { sum + amount } else { sum - amount };
+        self.count(txn, |counts| {
+            counts.earlier_values = change(counts.earlier_values, 1);
+            counts.earlier_bytes = change(counts.earlier_bytes, value.size_bytes);
+        })
+    }
+
+    fn archive(&self, txn: &mut Transaction, key: &str, value: &mut Value) -> Result<(), Fault> {
+        self.count_as_earlier(txn, value, self.counts_all())?;
         txn.put(self.place_of_version(key, value.id), value);
         if value.is_null {
             txn.put_number(Named::NullVersions.of(self.id(), key), value.id);
         }
+        Ok(())
     }
 
-    fn unarchive(&self, txn: &mut Transaction, key: &str, value: &Value) {
+    fn unarchive(&self, txn: &mut Transaction, key: &str, value: &mut Value) -> Result<(), Fault> {
         txn.delete(self.place_of_version(key, value.id));
         if value.is_null {
             txn.delete(Named::NullVersions.of(self.id(), key));
         }
+        self.count_as_earlier(txn, value, false)
     }
 
     /// Frees a value that no table has any more.
     fn destroy(&self, txn: &mut Transaction, value: &Value) -> Result<(), Fault> {
-        contents::delete(txn, value);
+        contents::delete(txn, value)?;
         self.count(txn, |counts| {
             counts.values -= u64::from(!value.is_delete_marker);
             counts.bytes -= value.size_bytes;
@@ -133,20 +153,20 @@ impl Bucket<'_> {
             return Err(Refusal::because(Code::InvalidArgument, self.object_of(key), reason).into());
         }
         let seen = rule.seen.as_ref().filter(|_| self.name.keeps_siblings);
-        let replaced: Vec<Value> =
+        let mut replaced: Vec<Value> =
             entry.siblings.extract_if(.., |old| seen.is_none_or(|seen| seen.covers(old))).collect();
         let versioning = self.record.versioning();
         if versioning == Versioning::Suspended
-            && let Some(null) = self.find(txn, key, &Entry::default(), Some(0))?
+            && let Some(mut null) = self.find(txn, key, &Entry::default(), Some(0))?
         {
-            self.unarchive(txn, key, &null);
+            self.unarchive(txn, key, &mut null)?;
             self.destroy(txn, &null)?;
         }
-        for old in &replaced {
+        for old in &mut replaced {
             if old.is_null && versioning != Versioning::Enabled {
                 self.destroy(txn, old)?;
             } else {
-                self.archive(txn, key, old);
+                self.archive(txn, key, old)?;
             }
         }
         Ok(replaced)
@@ -162,20 +182,24 @@ impl Bucket<'_> {
         }
     }
 
-    /// Makes `value` the newest of its key.
+    /// Makes `value` the newest of its key. `event` names the call in notifications.
     pub(super) fn store(
         &self,
         txn: &mut Transaction,
         key: &str,
         value: Value,
         rule: &Rule,
+        event: &str,
     ) -> Result<Stored, Stop> {
+        let event = format!("ObjectCreated:{event}");
+        self.check_queues(txn, key, &event)?;
         let mut entry = self.entry(txn, key)?;
         if let Some(condition) = &rule.condition {
             condition.check(entry.siblings.first()).map_err(|code| self.refuse(code, key))?;
         }
         let latest = self.find(txn, key, &entry, None)?;
         let mut value = self.stamp(txn, latest.as_ref(), value);
+        self.retain(&mut value);
         self.replace(txn, key, &mut entry, rule)?;
         if entry.siblings.len() >= SIBLINGS_MAX {
             return Err(self.refuse(Code::TooManySiblings, key));
@@ -189,6 +213,7 @@ impl Bucket<'_> {
         entry.clock.insert(node, counter);
         entry.siblings.insert(0, value.clone());
         self.save(txn, key, &entry);
+        self.notify(txn, (key, &event), &value, value.attributes.as_ref().map_or("", |all| &all.client_id))?;
         Ok(self.stored(key, value, entry))
     }
 
@@ -205,7 +230,7 @@ impl Bucket<'_> {
             let reason = "its headers and tags take more than 24 KiB";
             return Err(Refusal::because(Code::InvalidArgument, self.object_of(key), reason));
         }
-        Ok(())
+        attributes.map_or(Ok(()), |attributes| self.check_lock(key, attributes))
     }
 
     pub(super) fn put(&self, txn: &mut Transaction, put: &Put) -> Result<Stored, Stop> {
@@ -232,13 +257,25 @@ impl Bucket<'_> {
                 attributes,
                 ..Value::default()
             };
-            self.store(txn, &put.key, value, &rule)
+            self.store(txn, &put.key, value, &rule, if rule.event.is_empty() { "Put" } else { &rule.event })
         })?;
         if !is_new {
             space::take(txn, self.origin.session, &part.extents)?;
             part.extents.iter().try_for_each(|extent| space::discard(txn, *extent))?;
         }
         Ok(stored)
+    }
+
+    pub(super) fn share(&self, txn: &mut Transaction, share: &Share) -> Result<Stored, Stop> {
+        let Value { size_bytes, etag, checksum, attributes, content, part_count, .. } =
+            share.value.clone().unwrap_or_default();
+        self.check_attributes(&share.key, attributes.as_ref())?;
+        // The data of a small put ends with its value, at once.
+        if size_bytes <= INLINE_BYTES_MAX as u64 || !contents::share(txn, content)? {
+            return Err(self.refuse(Code::VersionNotFound, &share.key));
+        }
+        let value = Value { size_bytes, etag, checksum, attributes, content, part_count, ..Value::default() };
+        self.store(txn, &share.key, value, &share.rule.clone().unwrap_or_default(), "Copy")
     }
 
     pub(super) fn delete(&self, txn: &mut Transaction, delete: &Delete) -> Result<Deleted, Stop> {
@@ -252,8 +289,9 @@ impl Bucket<'_> {
             let request = deletion.rule.as_ref().map_or(0, |rule| rule.request);
             // A deletion is refused before its first change, so the others can stay.
             outcomes.push(
-                match sessions::once(txn, request, self.origin.unix_ms, |txn| self.delete_one(txn, deletion))
-                {
+                match sessions::once(txn, request, self.origin.unix_ms, |txn| {
+                    self.delete_one(txn, deletion, "ObjectRemoved")
+                }) {
                     Ok((outcome, _)) => outcome,
                     Err(Stop::Refused(refusal)) => Outcome { refusal: Some(refusal), ..Outcome::default() },
                     Err(failed) => return Err(failed),
@@ -263,7 +301,13 @@ impl Bucket<'_> {
         Ok(Deleted { outcomes, versioning: self.record.versioning })
     }
 
-    pub(super) fn delete_one(&self, txn: &mut Transaction, deletion: &Deletion) -> Result<Outcome, Stop> {
+    /// `cause` begins the name of its event in notifications.
+    pub(super) fn delete_one(
+        &self,
+        txn: &mut Transaction,
+        deletion: &Deletion,
+        cause: &str,
+    ) -> Result<Outcome, Stop> {
         let (key, rule) = (deletion.key.as_str(), deletion.rule.clone().unwrap_or_default());
         self.check_key(key)?;
         let mut entry = self.entry(txn, key)?;
@@ -275,24 +319,30 @@ impl Bucket<'_> {
             };
             condition.check_against(named).map_err(|code| self.refuse(code, key))?;
         }
+        let adds_marker = deletion.version.is_none() && self.record.versioning() != Versioning::Off;
+        let event = format!("{cause}:{}", if adds_marker { "DeleteMarkerCreated" } else { "Delete" });
+        if let Some(named) = named.as_ref().filter(|_| !adds_marker) {
+            self.check_unlocked(key, named, rule.bypasses_governance)?;
+        }
+        self.check_queues(txn, key, &event)?;
         let mut outcome = Outcome::default();
         if deletion.version.is_none() || self.record.versioning() == Versioning::Off && named.is_some() {
             outcome.removed = self.replace(txn, key, &mut entry, &rule)?.into_iter().next();
             if self.record.versioning() != Versioning::Off {
                 let marker =
                     self.stamp(txn, named.as_ref(), Value { is_delete_marker: true, ..Value::default() });
-                self.archive(txn, key, outcome.marker.insert(marker));
+                self.archive(txn, key, outcome.marker.insert(marker))?;
             }
-        } else if let Some(value) = named {
+        } else if let Some(mut value) = named {
             if entry.siblings.pop_if(|current| current.id == value.id).is_none() {
-                self.unarchive(txn, key, &value);
+                self.unarchive(txn, key, &mut value)?;
             }
             self.destroy(txn, outcome.removed.insert(value))?;
             let newest = self.version_below(txn, key, u64::MAX)?;
-            if let Some(newest) =
+            if let Some(mut newest) =
                 newest.filter(|newest| entry.siblings.is_empty() && !newest.is_delete_marker)
             {
-                self.unarchive(txn, key, &newest);
+                self.unarchive(txn, key, &mut newest)?;
                 let dot = newest.dot.unwrap_or_default();
                 entry.clock.entry(dot.node).or_insert(dot.counter);
                 entry.siblings.push(newest);
@@ -300,6 +350,9 @@ impl Bucket<'_> {
         }
         if outcome.removed.is_some() {
             self.save(txn, key, &entry);
+        }
+        if let Some(value) = outcome.marker.as_ref().or(outcome.removed.as_ref()) {
+            self.notify(txn, (key, &event), value, &rule.client_id)?;
         }
         Ok(Outcome { removed: outcome.removed.map(Value::brief), entry: Some(entry.brief()), ..outcome })
     }
@@ -330,18 +383,30 @@ impl Bucket<'_> {
     }
 
     pub(super) fn set_tags(&self, txn: &mut Transaction, set: &SetTags) -> Result<Stored, Stop> {
-        let key = set.key.as_str();
+        self.change_attributes(txn, &set.key, set.version, |attributes| {
+            attributes.tags.clone_from(&set.tags);
+            Ok(())
+        })
+    }
+
+    pub(super) fn change_attributes(
+        &self,
+        txn: &mut Transaction,
+        key: &str,
+        version: Option<u64>,
+        change: impl FnOnce(&mut Attributes) -> Result<(), Refusal>,
+    ) -> Result<Stored, Stop> {
         self.check_key(key)?;
         let mut entry = self.entry(txn, key)?;
-        let found = self.find(txn, key, &entry, set.version)?.filter(|value| !value.is_delete_marker);
-        let mut value = found.ok_or_else(|| self.missing(key, set.version.is_some()))?;
-        value.attributes.get_or_insert_default().tags.clone_from(&set.tags);
+        let found = self.find(txn, key, &entry, version)?.filter(|value| !value.is_delete_marker);
+        let mut value = found.ok_or_else(|| self.missing(key, version.is_some()))?;
+        change(value.attributes.get_or_insert_default())?;
         self.check_attributes(key, value.attributes.as_ref())?;
         if let Some(current) = entry.siblings.first_mut().filter(|current| current.id == value.id) {
             current.clone_from(&value);
             self.save(txn, key, &entry);
         } else {
-            self.archive(txn, key, &value);
+            txn.put(self.place_of_version(key, value.id), &value);
         }
         Ok(self.stored(key, value, entry))
     }

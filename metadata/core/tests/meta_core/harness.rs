@@ -16,6 +16,7 @@ use xsan_meta_core::proto::{
 };
 use xsan_meta_core::{Action, Call, Ending, Now, Service};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 
 /// The xsan-meta that has opened the session.
 pub const RUN: u64 = 77;
@@ -34,6 +35,7 @@ pub struct Harness {
     pub answers: VecDeque<reply::Body>,
     pub fenced: Vec<u64>,
     pub session: u64,
+    pub level: FeatureLevel,
     ring: Ring,
     log: Vec<u8>,
     pub database: BTreeMap<Vec<u8>, Bytes>,
@@ -54,16 +56,22 @@ impl Harness {
     }
 
     pub fn with_ring(bytes: u64) -> Self {
+        Self::at_level(bytes, FeatureLevel::BUCKET_RULES)
+    }
+
+    /// `bytes` is the size of its log.
+    pub fn at_level(bytes: u64, level: FeatureLevel) -> Self {
         let (ring, log) = (Ring { bytes, salt: 7 }, vec![0; bytes as usize]);
         let now = Now { boot: Duration::ZERO, unix_ms: MIDNIGHT_UNIX_MS + DAY_MS / 2 };
         let mut harness = Self {
             service: Service::recover(Box::new(BTreeMap::new()), ring, &log, now).unwrap(),
-            bucket: BucketName { id: 1, name: "photos".to_owned(), keeps_siblings: false },
+            bucket: BucketName { id: 1, name: "photos".to_owned(), ..BucketName::default() },
             now: Now { boot: TAKEOVER_WAIT, ..now },
             is_stalled: false,
             answers: VecDeque::new(),
             fenced: Vec::new(),
             session: 0,
+            level,
             ring,
             log,
             database: BTreeMap::new(),
@@ -88,6 +96,7 @@ impl Harness {
 
     /// Carries out actions until the service has none.
     pub fn settle(&mut self) {
+        self.service.set_level(self.level);
         loop {
             self.actions.extend(self.service.turn(self.now).unwrap());
             self.service.check_invariants(self.now).unwrap();
@@ -117,7 +126,7 @@ impl Harness {
                     self.fenced.push(session);
                     self.service.on_fenced(session).unwrap();
                 }
-                Action::Zero => {}
+                Action::Zero | Action::Notify => {}
             }
         }
     }
@@ -174,6 +183,7 @@ impl Harness {
     }
 
     pub fn send<C: Call>(&mut self, request: Request) -> Result<C::Output, Code> {
+        self.service.set_level(self.level);
         self.service.on_request(self.now, (), request).unwrap();
         self.settle();
         match self.answers.pop_front().unwrap() {

@@ -9,6 +9,8 @@ mod files;
 mod harness;
 mod limits;
 mod listings;
+mod locks;
+mod rules;
 mod sessions;
 mod sharing;
 mod uploads;

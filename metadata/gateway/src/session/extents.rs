@@ -6,11 +6,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 use xsan_meta_core::limits::EXTENTS_MAX;
 use xsan_meta_core::proto::allocate::Purpose;
-use xsan_meta_core::proto::{Allocate, Extent, Release, Request};
+use xsan_meta_core::proto::{Allocate, Extent, Refusal, Release, Request};
 use xsan_protocol::error::Code;
 use xsan_protocol::units::{BLOCK_SIZE, UNIT_SIZE};
 
@@ -105,6 +106,50 @@ impl Reservation {
         tokio::spawn(async move { this.session.write(offset, &data).await })
     }
 
+    /// Writes whole pages of a small content, and waits for them.
+    pub async fn write_small(self: &Arc<Self>, pages: Bytes) -> Result<()> {
+        let before = lock(&self.written).clone();
+        let (mut rest, mut places) = (pages.len() as u64, Vec::new());
+        while rest > 0 {
+            places.push(self.next_small(rest).await?);
+            rest = pages.len() as u64 - places.iter().map(|place| place.length).sum::<u64>();
+        }
+        let full = match self.write_to(&places, pages.clone()).await {
+            Err(refusal) if refusal.reason() == Code::StorageFull => refusal,
+            result => return result,
+        };
+        // A full cluster has no space for new units, but the gaps that deletions have left in others have theirs.
+        *lock(&self.written) = before;
+        self.session.discard(places.into_iter());
+        self.session.give_back_now().await?;
+        let (this, bytes) = (Arc::clone(self), pages.len() as u64);
+        let allocate = async move {
+            let gaps = this.session.allocate(Purpose::Gaps, bytes).await?;
+            let is_enough = gaps.iter().map(|gap| gap.length).sum::<u64>() == bytes;
+            match is_enough {
+                true => gaps.iter().for_each(|gap| gap.append_to(&mut lock(&this.written))),
+                false => lock(&this.spare).extend(&gaps),
+            }
+            Ok(is_enough.then_some(gaps))
+        };
+        self.write_to(&self.session.detached(allocate).await?.ok_or(full)?, pages).await
+    }
+
+    /// Returns when all writes have ended. `StorageFull` means that none had another error.
+    async fn write_to(self: &Arc<Self>, places: &[Extent], mut pages: Bytes) -> Result<()> {
+        let writes =
+            places.iter().map(|place| self.write(place.offset, pages.split_to(place.length as usize)));
+        let interrupted = |_| Err(Refusal::new(Code::Interrupted, "write"));
+        let errors =
+            join_all(writes).await.into_iter().filter_map(|end| end.unwrap_or_else(interrupted).err());
+        errors.min_by_key(|refusal| refusal.reason() == Code::StorageFull).map_or(Ok(()), Err)
+    }
+
+    /// Takes back the extents of `take_written`, which the service has not taken.
+    pub fn put_back(&self, extents: Vec<Extent>) {
+        *lock(&self.written) = extents;
+    }
+
     /// Returns the written extents. The caller hands them to the service.
     pub fn take_written(&self) -> Vec<Extent> {
         std::mem::take(&mut lock(&self.written))
@@ -145,11 +190,16 @@ impl Session {
 
     /// Gives back all extents of a session that is not in use. Unwritten ones then need no zeroing.
     pub(super) async fn give_back_all(self: &Arc<Self>) {
+        // As in `give_back`.
+        let _ = self.give_back_now().await;
+    }
+
+    /// Gives back the extents of ended reservations, and the unwritten ones for small objects.
+    async fn give_back_now(self: &Arc<Self>) -> Result<()> {
         let mut all = std::mem::take(&mut *lock(&self.extents.returned));
         all.zeroed.extend(lock(&self.extents.small).drain(..));
         let session = Arc::clone(self);
-        // As in `give_back`.
-        let _ = self.detached(async move { session.release(all).await }).await;
+        self.detached(async move { session.release(all).await }).await
     }
 
     /// Zeroes dirty extents until the service has none.

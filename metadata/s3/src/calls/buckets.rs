@@ -4,16 +4,18 @@ use s3s::dto::{self, BucketVersioningStatus, CORSConfiguration, CreateBucketConf
 use s3s::{S3Result, s3_error};
 use xsan_meta_core::proto::{Configure, Versioning};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::limits::BUCKETS_MAX;
 use xsan_protocol::objects::bucket_name_problem;
 use xsan_protocol::proto::CreateBucketRequest;
+use xsan_s3_rights::{Acl, Action};
 
-use super::Context;
-use crate::error::OrS3;
-use crate::{cors, settings, wire};
+use super::{Context, locks, rights};
+use crate::access::{self, Subject};
+use crate::error::{self, OrS3};
+use crate::request::header;
+use crate::{acl, cors, settings, wire};
 
-/// The region that S3 shows as an empty location.
-const DEFAULT_REGION: &str = "us-east-1";
 const REGION_BYTES_MAX: usize = 63;
 
 pub async fn list_buckets(
@@ -24,10 +26,11 @@ pub async fn list_buckets(
     if !(1..=BUCKETS_MAX).contains(&limit) {
         return Err(s3_error!(InvalidArgument, "max-buckets must be between 1 and {BUCKETS_MAX}"));
     }
-    let catalog = context.gateway.catalog().await.or_s3()?;
+    let catalog = context.access.gateway.catalog().await.or_s3()?;
     let (prefix, after) =
         (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
-    let is_shown = |name: &str| name.starts_with(prefix) && name > after.as_str() && context.key.allows(name);
+    let is_own = |name: &str| context.sender.key.as_ref().is_some_and(|key| key.allows(name));
+    let is_shown = |name: &str| name.starts_with(prefix) && name > after.as_str() && is_own(name);
     let mut shown =
         catalog.buckets.iter().filter(|bucket| is_shown(&bucket.name)).map(|bucket| dto::Bucket {
             name: Some(bucket.name.clone()),
@@ -38,7 +41,7 @@ pub async fn list_buckets(
     Ok(dto::ListBucketsOutput {
         continuation_token: shown.next().and(buckets.last()).and_then(|last| last.name.clone()),
         buckets: Some(buckets),
-        owner: Some(wire::owner(&context.key.name)),
+        owner: Some(wire::owner(context.sender.name())),
         prefix: input.prefix,
     })
 }
@@ -47,7 +50,10 @@ pub async fn create_bucket(
     context: &mut Context<'_>,
     input: dto::CreateBucketInput,
 ) -> S3Result<dto::CreateBucketOutput> {
-    let name = input.bucket;
+    let (name, creator) = (input.bucket, context.sender.name());
+    if !context.sender.key.as_ref().is_some_and(|key| key.allows(&name) && !key.read_only) {
+        return Err(access::denied(&context.sender, None, &name));
+    }
     if let Some(problem) = bucket_name_problem(&name) {
         return Err(s3_error!(InvalidBucketName, "the name of a bucket {problem}"));
     }
@@ -59,13 +65,17 @@ pub async fn create_bucket(
     if region.len() > REGION_BYTES_MAX || !region.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
         return Err(s3_error!(InvalidLocationConstraint, "the location is not the name of a region"));
     }
+    let (acl, mut changes) = first_settings(context).await?;
+    if !["", wire::DEFAULT_REGION].contains(&region) {
+        changes.push((Action::CreateBucket, settings::change(location.as_ref())));
+    }
     let request =
-        CreateBucketRequest { name: name.clone(), creator: context.key.name.clone(), ..Default::default() };
-    match context.gateway.create_bucket(request).await {
+        CreateBucketRequest { name: name.clone(), creator: creator.to_owned(), ..Default::default() };
+    match context.access.gateway.create_bucket(request).await {
         Err(refusal) if refusal.reason() == Code::AlreadyExists => {
-            match context.bucket(&name).await?.record.creator {
+            match context.access.gateway.bucket(&name).await.or_s3()?.record.creator {
                 // As in us-east-1, the creator may repeat the call.
-                creator if creator == context.key.name => {}
+                earlier if earlier == creator => {}
                 creator if creator.is_empty() => return Err(s3_error!(BucketAlreadyOwnedByYou, "{refusal}")),
                 creator => {
                     return Err(s3_error!(BucketAlreadyExists, "key {creator} has created bucket {name}"));
@@ -74,46 +84,82 @@ pub async fn create_bucket(
         }
         result => result.or_s3()?,
     }
-    if !["", DEFAULT_REGION].contains(&region) {
-        settings::store(&context.bucket(&name).await?, location.as_ref()).await?;
+    for (action, change) in changes {
+        // The bucket may be an old one, with a policy and a default retention.
+        let gate = context.access.open(&context.sender, &name, Some(action)).await?;
+        gate.refresh().await?;
+        gate.allow(Subject::new(action, None, None)).await?;
+        acl::admit(&gate, acl).await?;
+        if change.lock.is_none() || !gate.terms().has_lock {
+            gate.bucket.call(change).await.or_s3()?;
+        }
     }
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
 }
 
-async fn location(context: &Context<'_>, bucket: &str) -> S3Result<Option<dto::BucketLocationConstraint>> {
-    let stored = settings::load::<CreateBucketConfiguration>(&context.bucket(bucket).await?).await?;
+/// The ACL that the headers of a `CreateBucket` ask for, and all their changes with the actions that they need.
+async fn first_settings(context: &Context<'_>) -> S3Result<(Acl, Vec<(Action, Configure)>)> {
+    let (headers, link) = (&context.headers, context.access.gateway.link());
+    let acl = acl::of_request(headers, None, &[context.sender.name()])?.unwrap_or_default();
+    let mut changes = Vec::new();
+    if header(headers, "x-amz-bucket-object-lock-enabled")
+        .is_some_and(|text| text.eq_ignore_ascii_case("true"))
+    {
+        changes.push((Action::PutBucketObjectLockConfiguration, locks::enabling()));
+    }
+    if let Some(name) = acl::stored(acl) {
+        if link.catalog().blocks_public_access {
+            return Err(error::public_access_blocked("cluster"));
+        }
+        changes.push((Action::PutBucketAcl, settings::change_text(settings::ACL, Some(name.into()))));
+    }
+    if !changes.is_empty() {
+        context.require_level().await?;
+    }
+    if let Some(name) = header(headers, "x-amz-object-ownership").filter(|name| !name.is_empty()) {
+        let change = rights::ownership(name, acl)?;
+        // Below that level, no bucket has ACLs.
+        if link.has_level(FeatureLevel::BUCKET_RULES).await.or_s3()? {
+            changes.push((Action::PutBucketOwnershipControls, change));
+        }
+    }
+    Ok((acl, changes))
+}
+
+async fn location(context: &Context<'_>) -> S3Result<Option<dto::BucketLocationConstraint>> {
+    let stored = settings::load::<CreateBucketConfiguration>(context.bucket()).await?;
     Ok(stored.and_then(|stored| stored.location_constraint))
 }
 
 pub async fn head_bucket(
     context: &mut Context<'_>,
-    input: dto::HeadBucketInput,
+    _: dto::HeadBucketInput,
 ) -> S3Result<dto::HeadBucketOutput> {
-    let location = location(context, &input.bucket).await?;
-    let region = location.as_ref().map_or(DEFAULT_REGION, |region| region.as_str());
+    let location = location(context).await?;
+    let region = location.as_ref().map_or(wire::DEFAULT_REGION, |region| region.as_str());
     Ok(dto::HeadBucketOutput { bucket_region: Some(region.to_owned()), ..Default::default() })
 }
 
 pub async fn get_bucket_location(
     context: &mut Context<'_>,
-    input: dto::GetBucketLocationInput,
+    _: dto::GetBucketLocationInput,
 ) -> S3Result<dto::GetBucketLocationOutput> {
-    Ok(dto::GetBucketLocationOutput { location_constraint: location(context, &input.bucket).await? })
+    Ok(dto::GetBucketLocationOutput { location_constraint: location(context).await? })
 }
 
 pub async fn delete_bucket(
     context: &mut Context<'_>,
-    input: dto::DeleteBucketInput,
+    _: dto::DeleteBucketInput,
 ) -> S3Result<dto::DeleteBucketOutput> {
-    context.bucket(&input.bucket).await?.delete().await.or_s3()?;
+    context.bucket().delete().await.or_s3()?;
     Ok(Default::default())
 }
 
 pub async fn get_bucket_versioning(
     context: &mut Context<'_>,
-    input: dto::GetBucketVersioningInput,
+    _: dto::GetBucketVersioningInput,
 ) -> S3Result<dto::GetBucketVersioningOutput> {
-    let status = match settings::record(&context.bucket(&input.bucket).await?).await?.versioning() {
+    let status = match settings::record(context.bucket()).await?.versioning() {
         Versioning::Off => None,
         Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
         Versioning::Suspended => Some(BucketVersioningStatus::SUSPENDED),
@@ -137,16 +183,22 @@ pub async fn put_bucket_versioning(
         Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
         _ => return Err(s3_error!(MalformedXML, "the status must be Enabled or Suspended")),
     };
+    let is_suspended = versioning == Versioning::Suspended;
+    let admitted = context.gate().require(move |_, terms| match terms.has_lock && is_suspended {
+        true => Err(s3_error!(InvalidBucketState, "a bucket with object lock keeps its versioning")),
+        false => Ok(()),
+    });
+    admitted.await?;
     let change = Configure { versioning: Some(versioning.into()), ..Default::default() };
-    context.bucket(&input.bucket).await?.call(change).await.or_s3()?;
+    context.bucket().call(change).await.or_s3()?;
     Ok(Default::default())
 }
 
 pub async fn get_bucket_cors(
     context: &mut Context<'_>,
-    input: dto::GetBucketCorsInput,
+    _: dto::GetBucketCorsInput,
 ) -> S3Result<dto::GetBucketCorsOutput> {
-    let stored = settings::load::<CORSConfiguration>(&context.bucket(&input.bucket).await?).await?;
+    let stored = settings::load::<CORSConfiguration>(context.bucket()).await?;
     let stored = stored.ok_or_else(|| s3_error!(NoSuchCORSConfiguration, "the bucket has no CORS rules"))?;
     Ok(dto::GetBucketCorsOutput { cors_rules: Some(stored.cors_rules) })
 }
@@ -156,14 +208,14 @@ pub async fn put_bucket_cors(
     input: dto::PutBucketCorsInput,
 ) -> S3Result<dto::PutBucketCorsOutput> {
     cors::check(&input.cors_configuration.cors_rules)?;
-    settings::store(&context.bucket(&input.bucket).await?, Some(&input.cors_configuration)).await?;
+    settings::store(context.bucket(), Some(&input.cors_configuration)).await?;
     Ok(Default::default())
 }
 
 pub async fn delete_bucket_cors(
     context: &mut Context<'_>,
-    input: dto::DeleteBucketCorsInput,
+    _: dto::DeleteBucketCorsInput,
 ) -> S3Result<dto::DeleteBucketCorsOutput> {
-    settings::store::<CORSConfiguration>(&context.bucket(&input.bucket).await?, None).await?;
+    settings::store::<CORSConfiguration>(context.bucket(), None).await?;
     Ok(Default::default())
 }

@@ -10,7 +10,7 @@ use xsan_meta_core::proto::complete_upload::NamedPart;
 use xsan_meta_core::proto::{Checksum, CompleteUpload, ListParts, Part, Upload};
 use xsan_meta_gateway::Bucket;
 
-use super::{Context, lifecycle, uploads};
+use super::{Context, lifecycle, new_object, uploads};
 use crate::checksum::{self, Algorithm, with_checksum};
 use crate::error::{self, OrS3};
 use crate::request::header;
@@ -20,14 +20,14 @@ pub async fn complete_multipart_upload(
     context: &mut Context<'_>,
     input: dto::CompleteMultipartUploadInput,
 ) -> S3Result<dto::CompleteMultipartUploadOutput> {
-    let (bucket, upload) = (context.bucket(&input.bucket).await?, wire::parse_upload(&input.upload_id)?);
+    let (bucket, upload) = (context.bucket(), wire::parse_upload(&input.upload_id)?);
     let mut claims = input.multipart_upload.and_then(|all| all.parts).unwrap_or_default();
     // A client that has uploaded a part again may name it twice. The later entry counts.
     claims.reverse();
     claims.dedup_by_key(|claim| claim.part_number);
     claims.reverse();
     let parts = named_parts(&claims)?;
-    let checksum = match uploaded_parts(&bucket, &input.key, upload).await {
+    let checksum = match uploaded_parts(bucket, &input.key, upload).await {
         Ok((upload, uploaded)) => {
             let chosen = choose(uploaded, &parts, &claims)?;
             if input.mpu_object_size.is_some_and(|size| {
@@ -50,6 +50,7 @@ pub async fn complete_multipart_upload(
         .await
         .or_s3()?;
     let value = stored.value.unwrap_or_default();
+    new_object::show_encryption(context, value.attributes.as_ref());
     let output = dto::CompleteMultipartUploadOutput {
         location: Some(format!("/{}/{}", input.bucket, urlencoding::encode(&input.key))),
         bucket: Some(input.bucket),

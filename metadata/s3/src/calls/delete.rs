@@ -6,13 +6,15 @@ use xsan_meta_core::limits::DELETIONS_MAX;
 use xsan_meta_core::proto::deleted::Outcome;
 use xsan_meta_core::proto::{Condition, Delete, Deletion, Rule, Value};
 use xsan_protocol::limits::KEY_BYTES_MAX;
+use xsan_s3_rights::Action;
 
-use super::Context;
+use super::{Context, locks};
+use crate::access::Subject;
 use crate::error::OrS3;
 use crate::limits::DELETE_KEYS_MAX;
 use crate::{conditions, wire};
 
-fn rule(if_match: Vec<String>, size: Option<i64>, modified: Option<&Timestamp>) -> Option<Rule> {
+fn condition(if_match: Vec<String>, size: Option<i64>, modified: Option<&Timestamp>) -> Option<Condition> {
     let condition = Condition {
         if_match,
         // No value has the size that a negative number becomes.
@@ -20,7 +22,19 @@ fn rule(if_match: Vec<String>, size: Option<i64>, modified: Option<&Timestamp>) 
         if_modified_unix_s: modified.map(|time| wire::unix_ms(time) / 1000),
         if_none_match: Vec::new(),
     };
-    (condition != Condition::default()).then(|| Rule { condition: Some(condition), ..Rule::default() })
+    (condition != Condition::default()).then_some(condition)
+}
+
+async fn deletion(
+    context: &Context<'_>,
+    key: &str,
+    version: Option<&str>,
+    condition: Option<Condition>,
+) -> S3Result<Deletion> {
+    let (bypasses_governance, client_id) =
+        (locks::may_bypass(context, key, version).await?, context.sender.name().to_owned());
+    let rule = Rule { condition, bypasses_governance, client_id, ..Rule::default() };
+    Ok(Deletion { key: key.to_owned(), version: wire::parse_version(version)?, rule: Some(rule) })
 }
 
 /// Returns the version of the delete marker that a deletion has added or removed.
@@ -35,13 +49,9 @@ pub async fn delete_object(
     input: dto::DeleteObjectInput,
 ) -> S3Result<dto::DeleteObjectOutput> {
     let if_match = conditions::rule(&context.headers).condition.unwrap_or_default().if_match;
-    let deletion = Deletion {
-        key: input.key,
-        version: wire::parse_version(input.version_id.as_deref())?,
-        rule: rule(if_match, input.if_match_size, input.if_match_last_modified_time.as_ref()),
-    };
-    let mut deleted =
-        context.bucket(&input.bucket).await?.call(Delete { deletions: vec![deletion] }).await.or_s3()?;
+    let condition = condition(if_match, input.if_match_size, input.if_match_last_modified_time.as_ref());
+    let deletion = deletion(context, &input.key, input.version_id.as_deref(), condition).await?;
+    let mut deleted = context.bucket().call(Delete { deletions: vec![deletion] }).await.or_s3()?;
     let marker = marker_version(deleted.outcomes.pop().unwrap_or_default())?;
     Ok(dto::DeleteObjectOutput {
         delete_marker: marker.as_ref().map(|_| true),
@@ -50,16 +60,20 @@ pub async fn delete_object(
     })
 }
 
-fn deletion(object: &dto::ObjectIdentifier) -> S3Result<Deletion> {
+async fn one_of_many(context: &Context<'_>, object: &dto::ObjectIdentifier) -> S3Result<Deletion> {
     if object.key.len() > KEY_BYTES_MAX {
         return Err(s3_error!(KeyTooLongError, "a key has at most {KEY_BYTES_MAX} bytes"));
     }
     let if_match = object.e_tag.iter().map(|etag| etag.value().to_owned()).collect();
-    Ok(Deletion {
-        key: object.key.clone(),
-        version: wire::parse_version(object.version_id.as_deref().filter(|id| !id.is_empty()))?,
-        rule: rule(if_match, object.size, object.last_modified_time.as_ref()),
-    })
+    let version = object.version_id.as_deref().filter(|id| !id.is_empty());
+    context.gate().allow(Subject::new(Action::DeleteObject, Some(&object.key), version)).await?;
+    deletion(
+        context,
+        &object.key,
+        version,
+        condition(if_match, object.size, object.last_modified_time.as_ref()),
+    )
+    .await
 }
 
 fn failure(object: &dto::ObjectIdentifier, error: &S3Error) -> dto::Error {
@@ -78,12 +92,13 @@ pub async fn delete_objects(
     if !(1..=DELETE_KEYS_MAX).contains(&input.delete.objects.len()) {
         return Err(s3_error!(MalformedXML, "one request deletes 1 to {DELETE_KEYS_MAX} keys"));
     }
-    let bucket = context.bucket(&input.bucket).await?;
+    // By old settings, one key that has lost its right would fail the whole request.
+    context.gate().refresh().await?;
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
     for batch in input.delete.objects.chunks(DELETIONS_MAX) {
         let (mut named, mut deletions) = (Vec::new(), Vec::new());
         for object in batch {
-            match deletion(object) {
+            match one_of_many(context, object).await {
                 Ok(deletion) => {
                     named.push(object);
                     deletions.push(deletion);
@@ -91,7 +106,7 @@ pub async fn delete_objects(
                 Err(error) => errors.push(failure(object, &error)),
             }
         }
-        let outcomes = bucket.call(Delete { deletions }).await.or_s3()?.outcomes;
+        let outcomes = context.bucket().call(Delete { deletions }).await.or_s3()?.outcomes;
         for (object, outcome) in named.into_iter().zip(outcomes) {
             match marker_version(outcome) {
                 Ok(marker) => deleted.push(dto::DeletedObject {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use s3s::dto::{self, BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule};
 use s3s::{S3Result, s3_error};
 use xsan_meta_core::expires_unix_ms;
+use xsan_meta_core::limits::DAY_MS;
 use xsan_meta_core::proto::{Configure, ExpiryRule, ExpiryRules, Value};
 
 use super::Context;
@@ -13,16 +14,12 @@ use crate::limits::{LIFECYCLE_RULES_MAX, OBJECT_TAGS_MAX};
 use crate::{attributes, settings, wire};
 
 const ID_BYTES_MAX: usize = 255;
-const DAY_MS: u64 = 24 * 3600 * 1000;
-/// The last second of the year 9999. A later time has no form in HTTP.
-const UNIX_MS_MAX: u64 = 253_402_300_799_000;
 
 pub async fn get_bucket_lifecycle_configuration(
     context: &mut Context<'_>,
-    input: dto::GetBucketLifecycleConfigurationInput,
+    _: dto::GetBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
-    let stored =
-        settings::load::<BucketLifecycleConfiguration>(&context.bucket(&input.bucket).await?).await?;
+    let stored = settings::load::<BucketLifecycleConfiguration>(context.bucket()).await?;
     let stored =
         stored.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration, "the bucket has no lifecycle rules"))?;
     Ok(dto::GetBucketLifecycleConfigurationOutput { rules: Some(stored.rules), ..Default::default() })
@@ -48,7 +45,7 @@ pub async fn put_bucket_lifecycle_configuration(
         let converted = with_actions(ExpiryRule { id, ..filter(rule)? }, rule)?;
         if let Some(expiration) = &mut rule.expiration {
             // s3s would store the time of another zone as if it were UTC.
-            expiration.date = converted.at_unix_ms.map(|unix_ms| wire::time(unix_ms.min(UNIX_MS_MAX)));
+            expiration.date = converted.at_unix_ms.map(|unix_ms| wire::time(unix_ms.min(wire::UNIX_MS_MAX)));
         }
         match rule.status.as_str() {
             ExpirationStatus::ENABLED => rules.push(converted),
@@ -57,19 +54,19 @@ pub async fn put_bucket_lifecycle_configuration(
         }
     }
     let change = Configure { rules: Some(ExpiryRules { rules }), ..settings::change(Some(&document)) };
-    context.bucket(&input.bucket).await?.call(change).await.or_s3()?;
+    context.bucket().call(change).await.or_s3()?;
     Ok(Default::default())
 }
 
 pub async fn delete_bucket_lifecycle(
     context: &mut Context<'_>,
-    input: dto::DeleteBucketLifecycleInput,
+    _: dto::DeleteBucketLifecycleInput,
 ) -> S3Result<dto::DeleteBucketLifecycleOutput> {
     let change = Configure {
         rules: Some(ExpiryRules::default()),
         ..settings::change::<BucketLifecycleConfiguration>(None)
     };
-    context.bucket(&input.bucket).await?.call(change).await.or_s3()?;
+    context.bucket().call(change).await.or_s3()?;
     Ok(Default::default())
 }
 
@@ -153,6 +150,6 @@ fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<Exp
 pub fn expiration(rules: &[ExpiryRule], value: &Value) -> Option<String> {
     let (unix_ms, id) =
         rules.iter().filter_map(|rule| Some((expires_unix_ms(rule, value)?, &rule.id))).min()?;
-    let date = wire::http_date(unix_ms.min(UNIX_MS_MAX));
+    let date = wire::http_date(unix_ms.min(wire::UNIX_MS_MAX));
     Some(format!("expiry-date=\"{date}\", rule-id=\"{}\"", urlencoding::encode(id)))
 }

@@ -49,7 +49,6 @@ impl Query {
     async fn page(
         &self,
         context: &Context<'_>,
-        bucket: &str,
         kind: Kind,
         after_key: &str,
         after_id: Option<u64>,
@@ -57,7 +56,7 @@ impl Query {
         let (prefix, delimiter, after_key) =
             (self.prefix.clone(), self.delimiter.clone(), after_key.to_owned());
         let list = List { kind: kind.into(), prefix, delimiter, after_key, after_id, limit: self.limit };
-        context.bucket(bucket).await?.call(list).await.or_s3()
+        context.bucket().call(list).await.or_s3()
     }
 
     /// A key or a part of one, in the encoding that the client has asked for.
@@ -114,7 +113,7 @@ pub async fn list_objects(
 ) -> S3Result<dto::ListObjectsOutput> {
     let query = Query::new(input.prefix, input.delimiter, input.encoding_type, input.max_keys)?;
     let marker = input.marker.unwrap_or_default();
-    let page = query.page(context, &input.bucket, Kind::Objects, &marker, None).await?;
+    let page = query.page(context, Kind::Objects, &marker, None).await?;
     // Some clients decode this prefix, and boto3 does not. So it is encoded only if it would not arrive otherwise.
     let needs_encoding =
         query.prefix.contains(|c: char| matches!(c, '%' | '+') || c.is_control() && c != '\n');
@@ -145,7 +144,7 @@ pub async fn list_objects_v2(
         }
         None => input.start_after.clone().unwrap_or_default(),
     };
-    let page = query.page(context, &input.bucket, Kind::Objects, &after, None).await?;
+    let page = query.page(context, Kind::Objects, &after, None).await?;
     Ok(dto::ListObjectsV2Output {
         name: Some(input.bucket),
         prefix: query.show(&query.prefix),
@@ -174,7 +173,7 @@ pub async fn list_object_versions(
     if after_id.is_some() && marker.is_empty() {
         return Err(s3_error!(InvalidArgument, "version-id-marker needs a key-marker"));
     }
-    let page = query.page(context, &input.bucket, Kind::Versions, &marker, after_id).await?;
+    let page = query.page(context, Kind::Versions, &marker, after_id).await?;
     let (mut versions, mut markers) = (Vec::new(), Vec::new());
     for (item, value) in page.items.iter().filter_map(|item| Some((item, item.value.as_ref()?))) {
         let (key, is_latest, version_id) =
@@ -227,7 +226,7 @@ pub async fn list_multipart_uploads(
     let after_id = (!marker.is_empty() && !id_marker.is_empty()).then(|| wire::parse_upload(&id_marker));
     let after_id =
         after_id.transpose().map_err(|_| s3_error!(InvalidArgument, "upload-id-marker is invalid"))?;
-    let page = query.page(context, &input.bucket, Kind::Uploads, &marker, after_id).await?;
+    let page = query.page(context, Kind::Uploads, &marker, after_id).await?;
     let upload = |item: &Item| {
         let upload = item.upload.as_ref()?;
         Some(dto::MultipartUpload {

@@ -8,7 +8,7 @@ use s3s::{S3Result, s3_error};
 use xsan_meta_core::proto::{Checksum, GetPart, PartSize};
 use xsan_meta_gateway::{Bucket, Reader};
 
-use super::{Context, listing, read};
+use super::{Context, listing, new_object, read};
 use crate::checksum::{self, with_checksum};
 use crate::error::OrS3;
 use crate::wire;
@@ -20,8 +20,8 @@ pub async fn get_object_attributes(
     context: &mut Context<'_>,
     input: dto::GetObjectAttributesInput,
 ) -> S3Result<dto::GetObjectAttributesOutput> {
-    let bucket = context.bucket(&input.bucket).await?;
-    let reader = read::open(&bucket, input.key, input.version_id.as_deref()).await?;
+    let reader = read::open(context).await?;
+    new_object::unlock(context, reader.value().attributes.as_ref())?;
     read::identify(context, &reader.found)?;
     let (value, mut output) = (reader.value(), dto::GetObjectAttributesOutput::default());
     // s3s does not split the list.
@@ -37,7 +37,7 @@ pub async fn get_object_attributes(
             ObjectAttributes::OBJECT_PARTS if value.part_count == 0 => {}
             ObjectAttributes::OBJECT_PARTS => {
                 output.object_parts =
-                    Some(parts(&bucket, &reader, input.part_number_marker, input.max_parts).await?);
+                    Some(parts(context.bucket(), &reader, input.part_number_marker, input.max_parts).await?);
             }
             _ => return Err(s3_error!(InvalidArgument, "an object has no attribute {name}")),
         }
@@ -63,7 +63,7 @@ async fn parts(
     let page: Vec<PartSize> = later.by_ref().take(limit as usize).collect();
     let is_truncated = later.next().is_some();
     let next_part_number_marker = page.last().map(|part| part.number as i32);
-    let described = stream::iter(page).map(|PartSize { number, size_bytes }| async move {
+    let described = stream::iter(page).map(|PartSize { number, size_bytes, .. }| async move {
         let mut sum = None;
         if value.checksum.is_some() {
             sum = bucket.call(GetPart { content: value.content, number }).await.or_s3()?.checksum;

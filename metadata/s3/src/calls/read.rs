@@ -6,11 +6,13 @@ use futures::TryStreamExt;
 use http::HeaderMap;
 use s3s::{S3Error, S3Result, dto, s3_error};
 use xsan_meta_core::proto::{Found, GetPart, LookUp, Refusal, Value};
-use xsan_meta_gateway::{Bucket, Reader};
+use xsan_meta_gateway::Reader;
 use xsan_protocol::error::Code;
 
-use super::{Context, download, lifecycle};
+use super::{Context, download, lifecycle, new_object};
+use crate::access::{Gate, Subject};
 use crate::conditions::{self, Verdict};
+use crate::encryption::{self, Seal};
 use crate::error::{self, OrS3};
 use crate::{attributes, checksum, wire};
 
@@ -19,20 +21,58 @@ pub fn value(found: &Found) -> &Value {
     found.value.as_ref().expect("the service refuses a lookup without a value")
 }
 
-/// Finds a value without its data. Refuses a delete marker.
-pub async fn look_up(bucket: &Bucket, key: String, version: Option<&str>) -> S3Result<Found> {
-    let wanted = LookUp { key, version: wire::parse_version(version)?, ..Default::default() };
-    let found = bucket.call(wanted).await.map_err(not_found)?;
-    refuse_marker(value(&found), version.is_some())?;
-    Ok(found)
+/// Finds the value of the call without its data, and requires the right to it. Refuses a delete marker.
+pub async fn look_up(context: &mut Context<'_>) -> S3Result<Found> {
+    let subject = context.subject.take().expect("the call is about an object");
+    let found = context.bucket().call(wanted(&subject)?).await;
+    admit(context.gate(), subject, found, |found| found).await
 }
 
-/// Finds a value, and keeps its data readable. Refuses a delete marker.
-pub async fn open(bucket: &Bucket, key: String, version: Option<&str>) -> S3Result<Reader> {
-    let wanted = LookUp { key, version: wire::parse_version(version)?, ..Default::default() };
-    let reader = bucket.open(wanted).await.map_err(not_found)?;
-    refuse_marker(reader.value(), version.is_some())?;
-    Ok(reader)
+/// Like `look_up`, and keeps the data readable.
+pub async fn open(context: &mut Context<'_>) -> S3Result<Reader> {
+    let subject = context.subject.take().expect("the call is about an object");
+    open_at(context.gate(), subject).await
+}
+
+/// Like `open`, for any bucket.
+pub async fn open_at(gate: &Gate, subject: Subject) -> S3Result<Reader> {
+    let reader = gate.bucket.open(wanted(&subject)?).await;
+    admit(gate, subject, reader, |reader| &reader.found).await
+}
+
+/// Like `look_up`. Returns the version, so that a change does not reach a newer one with other rights.
+pub async fn version_to_change(context: &mut Context<'_>) -> S3Result<Option<u64>> {
+    Ok(Some(value(&look_up(context).await?).version()))
+}
+
+fn wanted(subject: &Subject) -> S3Result<LookUp> {
+    let (key, version) =
+        (subject.key.clone().unwrap_or_default(), wire::parse_version(subject.version.as_deref())?);
+    Ok(LookUp { key, version, ..Default::default() })
+}
+
+async fn admit<T>(
+    gate: &Gate,
+    subject: Subject,
+    result: Result<T, Refusal>,
+    found: impl Fn(&T) -> &Found,
+) -> S3Result<T> {
+    let is_named = subject.version.is_some();
+    let missing = match result {
+        Ok(result) => match refuse_marker(value(found(&result)), is_named) {
+            Ok(()) => {
+                gate.allow(subject.with_object(value(found(&result)).attributes.as_ref())).await?;
+                return Ok(result);
+            }
+            Err(marker) => marker,
+        },
+        Err(refusal) if matches!(refusal.reason(), Code::ObjectNotFound | Code::VersionNotFound) => {
+            not_found(refusal)
+        }
+        Err(refusal) => return Err(error::from_refusal(refusal)),
+    };
+    gate.check_listing(&subject)?;
+    Err(missing)
 }
 
 fn not_found(refusal: Refusal) -> S3Error {
@@ -106,14 +146,21 @@ fn byte_range(range: dto::Range, size_bytes: u64) -> S3Result<Range<u64>> {
     })
 }
 
-/// Sets all headers of the reply to a GET or HEAD. Returns the bytes that it describes.
+/// Sets all headers of the reply to a GET or HEAD. Returns the bytes that it describes, and their keys.
 async fn describe(
     context: &mut Context<'_>,
-    bucket: &Bucket,
     found: &Found,
     range: Option<dto::Range>,
     part: Option<i32>,
-) -> S3Result<Range<u64>> {
+) -> S3Result<(Range<u64>, Option<Seal>)> {
+    if context.headers.contains_key(encryption::BY_SERVER) {
+        return Err(s3_error!(InvalidArgument, "only a put can have the header {}", encryption::BY_SERVER));
+    } else if context.sender.key.is_none()
+        && context.sender.query.iter().any(|(name, _)| name.starts_with("response-"))
+    {
+        return Err(s3_error!(InvalidRequest, "only a signed request can set the headers of its reply"));
+    }
+    let seal = new_object::unlock(context, value(found).attributes.as_ref())?;
     identify(context, found)?;
     let (value, reply) = (value(found), &mut context.reply);
     let range = range.filter(|_| conditions::allows_range(&context.headers, value));
@@ -145,13 +192,14 @@ async fn describe(
     }
     match (value.checksum.as_ref().filter(|_| checksum::is_wanted(&context.headers)), part_number) {
         (Some(whole), Some(number)) => {
-            let part = bucket.call(GetPart { content: value.content, number }).await.or_s3()?;
+            let part = context.bucket().call(GetPart { content: value.content, number }).await.or_s3()?;
+            let reply = &mut context.reply;
             checksum::show(reply, part.checksum.as_ref());
             wire::set(reply, "x-amz-checksum-type", checksum::kind(whole.is_composite).as_str());
         }
         (whole, _) => checksum::show(reply, whole.filter(|_| bytes == (0..value.size_bytes))),
     }
-    Ok(bytes)
+    Ok((bytes, seal))
 }
 
 /// Replaces headers of the reply by the `response-` parameters of a request.
@@ -177,12 +225,11 @@ pub async fn get_object(
     context: &mut Context<'_>,
     input: dto::GetObjectInput,
 ) -> S3Result<dto::GetObjectOutput> {
-    let bucket = context.bucket(&input.bucket).await?;
-    let reader = open(&bucket, input.key, input.version_id.as_deref()).await?;
-    let bytes = describe(context, &bucket, &reader.found, input.range, input.part_number).await?;
+    let reader = open(context).await?;
+    let (bytes, seal) = describe(context, &reader.found, input.range, input.part_number).await?;
     override_headers!(context, input);
     // After the headers, only a closed connection can report an error.
-    let data = download::stream(context, reader, bytes)
+    let data = download::stream(context, reader, bytes, seal)
         .inspect_err(|refusal| xsan_nodekit::warn_limited!("an S3 download fails: {refusal}"));
     Ok(dto::GetObjectOutput { body: Some(wire::blob(data)), ..Default::default() })
 }
@@ -191,13 +238,13 @@ pub async fn head_object(
     context: &mut Context<'_>,
     input: dto::HeadObjectInput,
 ) -> S3Result<dto::HeadObjectOutput> {
-    let (bucket, version) = (context.bucket(&input.bucket).await?, input.version_id.as_deref());
     if input.part_number.is_some() {
         // The checksum of a part can be read only while the value is open.
-        let reader = open(&bucket, input.key, version).await?;
-        describe(context, &bucket, &reader.found, input.range, input.part_number).await?;
+        let reader = open(context).await?;
+        describe(context, &reader.found, input.range, input.part_number).await?;
     } else {
-        describe(context, &bucket, &look_up(&bucket, input.key, version).await?, input.range, None).await?;
+        let found = look_up(context).await?;
+        describe(context, &found, input.range, None).await?;
     }
     override_headers!(context, input);
     Ok(Default::default())

@@ -12,9 +12,9 @@ use crate::{settings, wire};
 
 pub async fn get_bucket_tagging(
     context: &mut Context<'_>,
-    input: dto::GetBucketTaggingInput,
+    _: dto::GetBucketTaggingInput,
 ) -> S3Result<dto::GetBucketTaggingOutput> {
-    let stored = settings::load::<Tagging>(&context.bucket(&input.bucket).await?).await?;
+    let stored = settings::load::<Tagging>(context.bucket()).await?;
     let stored = stored.ok_or_else(|| s3_error!(NoSuchTagSet, "the bucket has no tags"))?;
     Ok(dto::GetBucketTaggingOutput { tag_set: stored.tag_set })
 }
@@ -24,28 +24,23 @@ pub async fn put_bucket_tagging(
     input: dto::PutBucketTaggingInput,
 ) -> S3Result<dto::PutBucketTaggingOutput> {
     let tagging = Tagging { tag_set: show_tags(parse_tags(input.tagging.tag_set, BUCKET_TAGS_MAX)?) };
-    settings::store(
-        &context.bucket(&input.bucket).await?,
-        Some(&tagging).filter(|all| !all.tag_set.is_empty()),
-    )
-    .await?;
+    settings::store(context.bucket(), Some(&tagging).filter(|all| !all.tag_set.is_empty())).await?;
     Ok(Default::default())
 }
 
 pub async fn delete_bucket_tagging(
     context: &mut Context<'_>,
-    input: dto::DeleteBucketTaggingInput,
+    _: dto::DeleteBucketTaggingInput,
 ) -> S3Result<dto::DeleteBucketTaggingOutput> {
-    settings::store::<Tagging>(&context.bucket(&input.bucket).await?, None).await?;
+    settings::store::<Tagging>(context.bucket(), None).await?;
     Ok(Default::default())
 }
 
 pub async fn get_object_tagging(
     context: &mut Context<'_>,
-    input: dto::GetObjectTaggingInput,
+    _: dto::GetObjectTaggingInput,
 ) -> S3Result<dto::GetObjectTaggingOutput> {
-    let found =
-        read::look_up(&context.bucket(&input.bucket).await?, input.key, input.version_id.as_deref()).await?;
+    let found = read::look_up(context).await?;
     let value = read::value(&found);
     Ok(dto::GetObjectTaggingOutput {
         tag_set: show_tags(value.attributes.clone().unwrap_or_default().tags),
@@ -58,28 +53,21 @@ pub async fn put_object_tagging(
     input: dto::PutObjectTaggingInput,
 ) -> S3Result<dto::PutObjectTaggingOutput> {
     let tags = parse_tags(input.tagging.tag_set, OBJECT_TAGS_MAX)?;
-    Ok(dto::PutObjectTaggingOutput {
-        version_id: set(context, &input.bucket, input.key, input.version_id, tags).await?,
-    })
+    Ok(dto::PutObjectTaggingOutput { version_id: set(context, input.key, tags).await? })
 }
 
 pub async fn delete_object_tagging(
     context: &mut Context<'_>,
     input: dto::DeleteObjectTaggingInput,
 ) -> S3Result<dto::DeleteObjectTaggingOutput> {
-    let version_id = set(context, &input.bucket, input.key, input.version_id, Vec::new()).await?;
+    let version_id = set(context, input.key, Vec::new()).await?;
     Ok(dto::DeleteObjectTaggingOutput { version_id })
 }
 
 /// Replaces the tags of a value, and returns its version.
-async fn set(
-    context: &Context<'_>,
-    bucket: &str,
-    key: String,
-    version: Option<String>,
-    tags: Vec<Tag>,
-) -> S3Result<Option<String>> {
-    let version = wire::parse_version(version.as_deref())?;
-    let stored = context.bucket(bucket).await?.call(SetTags { key, version, tags }).await.or_s3()?;
+async fn set(context: &mut Context<'_>, key: String, tags: Vec<Tag>) -> S3Result<Option<String>> {
+    context.subject.iter_mut().for_each(|subject| subject.new_tags = Some(tags.clone()));
+    let version = read::version_to_change(context).await?;
+    let stored = context.bucket().call(SetTags { key, version, tags }).await.or_s3()?;
     Ok(stored.value.as_ref().and_then(|value| wire::version_read(value, stored.versioning())))
 }

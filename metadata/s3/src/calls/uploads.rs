@@ -6,11 +6,11 @@ use xsan_meta_core::limits::PARTS_MAX;
 use xsan_meta_core::proto::{AbortUpload, BeginUpload, ListParts, Part, Upload};
 use xsan_meta_gateway::Bucket;
 
-use super::{Context, listing};
+use super::{Context, listing, new_object};
 use crate::checksum::{self, Algorithm, with_checksum};
 use crate::error::OrS3;
 use crate::request::header;
-use crate::{attributes, wire};
+use crate::wire;
 
 /// An upload stores these two headers of its request. Reads of the object do not show them.
 const ALGORITHM: &str = "x-amz-checksum-algorithm";
@@ -44,7 +44,7 @@ pub async fn create_multipart_upload(
     context: &mut Context<'_>,
     input: dto::CreateMultipartUploadInput,
 ) -> S3Result<dto::CreateMultipartUploadOutput> {
-    let mut attributes = attributes::of_request(&context.headers, &context.key.name)?;
+    let (mut attributes, _) = new_object::of_request(context, &input.key).await?;
     let algorithm = header(&context.headers, ALGORITHM).map(Algorithm::parse).transpose()?;
     let is_composite = match (algorithm, header(&context.headers, TYPE)) {
         (None, None) | (Some(Algorithm::Crc64Nvme), None) => false,
@@ -57,7 +57,7 @@ pub async fn create_multipart_upload(
         attributes.headers.insert(TYPE.to_owned(), checksum::kind(is_composite).as_str().to_owned());
     }
     let begin = BeginUpload { key: input.key.clone(), attributes: Some(attributes) };
-    let upload = context.bucket(&input.bucket).await?.call(begin).await.or_s3()?;
+    let upload = context.bucket().call(begin).await.or_s3()?;
     Ok(dto::CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
@@ -72,8 +72,8 @@ pub async fn abort_multipart_upload(
     context: &mut Context<'_>,
     input: dto::AbortMultipartUploadInput,
 ) -> S3Result<dto::AbortMultipartUploadOutput> {
-    let bucket = context.bucket(&input.bucket).await?;
-    bucket
+    context
+        .bucket()
         .call(AbortUpload { key: input.key, upload: wire::parse_upload(&input.upload_id)? })
         .await
         .or_s3()?;
@@ -95,7 +95,7 @@ pub async fn list_parts(
     context: &mut Context<'_>,
     input: dto::ListPartsInput,
 ) -> S3Result<dto::ListPartsOutput> {
-    let (bucket, limit) = (context.bucket(&input.bucket).await?, listing::page_length(input.max_parts)?);
+    let (bucket, limit) = (context.bucket(), listing::page_length(input.max_parts)?);
     let after = u32::try_from(input.part_number_marker.unwrap_or(0))
         .map_err(|_| s3_error!(InvalidArgument, "part-number-marker is negative"))?;
     let list =

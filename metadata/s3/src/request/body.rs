@@ -1,6 +1,6 @@
 //! Stands between the socket and s3s while the body of a request is read.
 //!
-//! No byte is read before s3s asks for it, so the signature and the rights are checked first.
+//! No byte is read before s3s asks for it, so the signature and the rights are checked first. A form has them in its body.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::chunks::Splitter;
 use super::{Exchange, header};
-use crate::limits::{DOCUMENT_BYTES_MAX, RECEIVE_BYTES_PER_S_MIN, RECEIVE_WAIT};
+use crate::limits::{DOCUMENT_BYTES_MAX, FILL_WAIT, RECEIVE_BYTES_PER_S_MIN, RECEIVE_WAIT};
 use crate::wire;
 
 struct Guarded {
@@ -24,6 +24,8 @@ struct Guarded {
     exchange: Arc<Exchange>,
     /// The time that the client may still take. Waiting lowers it, and data raises it.
     credit: Duration,
+    /// The time that the client has taken for the present document or chunk.
+    waited: Duration,
     splitter: Option<Splitter>,
     ready: VecDeque<Bytes>,
 }
@@ -40,6 +42,7 @@ pub fn guard(incoming: Incoming, headers: &HeaderMap, exchange: &Arc<Exchange>) 
         incoming: incoming.into(),
         exchange: Arc::clone(exchange),
         credit: RECEIVE_WAIT,
+        waited: Duration::ZERO,
         splitter: is_chunked.then(Splitter::default),
         ready: VecDeque::new(),
     };
@@ -61,9 +64,12 @@ impl Guarded {
         if self.exchange.document.get().is_some() {
             return self.whole_document().await;
         }
+        self.waited = Duration::ZERO;
         while self.ready.is_empty() {
             if let Some(splitter) = &self.splitter {
-                self.exchange.make_room(splitter.signed_bytes()).await?;
+                self.exchange
+                    .make_room(splitter.signed_bytes(), splitter.joined_bytes(), self.waited > FILL_WAIT)
+                    .await?;
             }
             match (self.receive().await?, &mut self.splitter) {
                 (Some(data), Some(splitter)) => splitter.push(data, &mut self.ready)?,
@@ -81,10 +87,10 @@ impl Guarded {
         if announced > DOCUMENT_BYTES_MAX as u64 {
             return Err(too_long());
         }
-        // s3s keeps the text while it builds the parsed form.
-        self.exchange.make_room(2 * announced as usize).await?;
         let mut text = Vec::new();
         while text.len() <= DOCUMENT_BYTES_MAX {
+            // s3s keeps the text while it builds the parsed form.
+            self.exchange.make_room(2 * announced as usize, 2 * text.len(), self.waited > FILL_WAIT).await?;
             match self.receive().await? {
                 Some(data) => text.extend_from_slice(&data),
                 None if text.is_empty() => return Ok(None),
@@ -103,6 +109,7 @@ impl Guarded {
         }
         let began = Instant::now();
         let received = timeout(self.credit, self.incoming.next()).await;
+        self.waited += began.elapsed();
         let data = received
             .map_err(|_| s3_error!(RequestTimeout, "the body has stalled, or arrives too slowly"))?
             .transpose()

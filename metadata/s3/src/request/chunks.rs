@@ -38,6 +38,11 @@ impl Splitter {
         self.joined.len() + self.bytes_to_join as usize
     }
 
+    /// The part of it that has arrived.
+    pub fn joined_bytes(&self) -> usize {
+        self.joined.len()
+    }
+
     /// Takes the next bytes of the body, and appends those that s3s gets instead.
     pub fn push(&mut self, mut data: Bytes, output: &mut VecDeque<Bytes>) -> S3Result {
         while !data.is_empty() {

@@ -59,6 +59,36 @@ fn elements(call: &str) -> &'static [&'static str] {
             "AbortIncompleteMultipartUpload",
             "DaysAfterInitiation",
         ],
+        "PutBucketAcl" | "PutObjectAcl" => &[
+            "Owner",
+            "ID",
+            "DisplayName",
+            "AccessControlList",
+            "Grant",
+            "Grantee",
+            "EmailAddress",
+            "URI",
+            "Permission",
+        ],
+        "PutPublicAccessBlock" => {
+            &["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"]
+        }
+        "PutBucketOwnershipControls" => &["Rule", "ObjectOwnership"],
+        "PutObjectLockConfiguration" => {
+            &["ObjectLockEnabled", "Rule", "DefaultRetention", "Mode", "Days", "Years"]
+        }
+        "PutObjectRetention" => &["Mode", "RetainUntilDate"],
+        "PutObjectLegalHold" => &["Status"],
+        "PutBucketEncryption" => &[
+            "Rule",
+            "ApplyServerSideEncryptionByDefault",
+            "SSEAlgorithm",
+            "KMSMasterKeyID",
+            "BucketKeyEnabled",
+        ],
+        "PutBucketNotificationConfiguration" => {
+            &["QueueConfiguration", "Queue", "Id", "Event", "Filter", "S3Key", "FilterRule", "Name", "Value"]
+        }
         _ => &[],
     }
 }
@@ -66,6 +96,7 @@ fn elements(call: &str) -> &'static [&'static str] {
 /// The properties that the headers of a request promise for its document.
 pub struct Expected {
     elements: &'static [&'static str],
+    is_json: bool,
     md5: Option<[u8; 16]>,
     sha256: Option<String>,
     checksum: Option<(Algorithm, String)>,
@@ -78,12 +109,18 @@ impl Expected {
         let checksum = checksum::in_headers(headers)?.filter(|_| call != "CompleteMultipartUpload");
         let sha256 =
             header(headers, "x-amz-content-sha256").filter(|text| text.len() == 64).map(str::to_owned);
-        Ok(Self { elements: elements(call), md5: checksum::content_md5(headers)?, sha256, checksum })
+        Ok(Self {
+            elements: elements(call),
+            is_json: call == "PutBucketPolicy",
+            md5: checksum::content_md5(headers)?,
+            sha256,
+            checksum,
+        })
     }
 
     /// Whether the call takes a document.
     pub const fn is_needed(&self) -> bool {
-        !self.elements.is_empty()
+        self.is_json || !self.elements.is_empty()
     }
 
     /// Checks a whole document.
@@ -99,7 +136,7 @@ impl Expected {
         {
             return Err(error::bad_digest(algorithm.name()));
         }
-        self.check_elements(text)
+        if self.is_json { Ok(()) } else { self.check_elements(text) }
     }
 
     fn check_elements(&self, text: &[u8]) -> S3Result {

@@ -33,6 +33,15 @@ impl Domains {
         self.bucket_in(header(&head.headers, "host")?)
     }
 
+    /// The bucket of a request that names no object.
+    pub fn only_bucket(&self, head: &Parts) -> Option<String> {
+        let path = head.uri.path().trim_matches('/');
+        match self.bucket_in_host(head) {
+            Some(bucket) => path.is_empty().then_some(bucket),
+            None => (!path.is_empty() && !path.contains('/')).then(|| path.to_owned()),
+        }
+    }
+
     /// The bucket that a request names in either style. It may be empty or invalid.
     pub fn bucket_of(&self, head: &Parts) -> String {
         let in_path = || head.uri.path().split('/').nth(1).unwrap_or_default().to_owned();

@@ -1,53 +1,25 @@
-//! The table of supported calls, with their parameters and headers. Everything else gets `NotImplemented`.
+//! The table of supported calls, and the refusal of guarantees that a call would not give.
 //!
-//! s3s ignores unknown parameters and headers. It would take `DELETE /bucket?unknown` for `DeleteBucket`.
+//! Other unknown parameters and headers are ignored, as AWS ignores them.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use s3s::{S3Result, s3_error};
+use xsan_s3_rights::Action;
 
-/// Groups of header names. A name that ends with `-` stands for all names that begin with it.
-type Headers = &'static [&'static [&'static str]];
+use crate::checksum::Algorithm;
 
-/// Headers of all calls. Only names that `is_significant` accepts need an entry.
-const COMMON: &[&str] = &[
-    "x-amz-date",
-    "x-amz-content-sha256",
-    "x-amz-user-agent",
-    "x-amz-api-version",
-    "x-amz-te",
-    "x-amz-sdk-checksum-algorithm",
-    "x-amz-checksum-mode",
-    "x-amz-checksum-crc32",
-    "x-amz-checksum-crc32c",
-    "x-amz-checksum-crc64nvme",
-    "x-amz-checksum-sha1",
-    "x-amz-checksum-sha256",
-];
-const STREAM: &[&str] = &["x-amz-decoded-content-length", "x-amz-trailer", "x-amz-checksum-algorithm"];
-const NEW_OBJECT: &[&str] =
-    &["x-amz-meta-", "x-amz-tagging", "x-amz-acl", "x-amz-storage-class", "x-amz-checksum-algorithm"];
-const ETAGS: &[&str] = &["if-match", "if-none-match"];
-const TIMES: &[&str] = &["if-modified-since", "if-unmodified-since", "if-range"];
-const SOURCE: &[&str] = &[
-    "x-amz-copy-source",
-    "x-amz-copy-source-if-match",
-    "x-amz-copy-source-if-none-match",
-    "x-amz-copy-source-if-modified-since",
-    "x-amz-copy-source-if-unmodified-since",
-];
-/// No object has a retention to bypass.
-const BYPASS: &[&str] = &["x-amz-bypass-governance-retention"];
-/// No object has a restore status to list.
-const LISTING: &[&str] = &["x-amz-optional-object-attributes"];
-/// Headers that are supported only with the value that asks for nothing.
-const ONLY_VALUES: &[(&str, &str)] = &[
-    ("x-amz-acl", "private"),
-    ("x-amz-storage-class", "STANDARD"),
-    ("x-amz-object-ownership", "BucketOwnerEnforced"),
-    ("x-amz-bucket-object-lock-enabled", "false"),
-];
-/// Parameters of signatures, in lower case. Version 2 repeats two headers in the query.
-const SIGNATURE: &[&str] = &[
+/// A supported call.
+pub struct Row {
+    /// `None`: the call checks its rights itself.
+    pub action: Option<Action>,
+    /// The parameters that choose the call, its version or its part.
+    selectors: &'static [&'static str],
+}
+
+/// Parameters with a value that make a change act on something else.
+const SELECTORS: [&str; 3] = ["versionId", "uploadId", "partNumber"];
+/// Parameters of a signature. They are no headers.
+const SIGNATURE: [&str; 7] = [
     "x-amz-algorithm",
     "x-amz-credential",
     "x-amz-date",
@@ -55,167 +27,150 @@ const SIGNATURE: &[&str] = &[
     "x-amz-signedheaders",
     "x-amz-signature",
     "x-amz-content-sha256",
-    "awsaccesskeyid",
-    "expires",
-    "signature",
-    "content-type",
-    "content-md5",
 ];
+/// The beginnings of the headers that s3s reads. It does not look for them in a query or a form.
+const ONLY_AS_HEADERS: [&str; 5] =
+    ["x-amz-copy-source", "x-amz-if-", "x-amz-mp-", "x-amz-trailer", "x-amz-decoded-"];
 
-/// Returns the parameters and headers of a supported call.
-fn row(call: &str) -> Option<(&'static [&'static str], Headers)> {
-    Some(match call {
-        "GetObject" | "HeadObject" => (
-            &[
-                "versionId",
-                "partNumber",
-                "response-cache-control",
-                "response-content-disposition",
-                "response-content-encoding",
-                "response-content-language",
-                "response-content-type",
-                "response-expires",
-            ],
-            &[ETAGS, TIMES],
-        ),
-        "PutObject" => (&[], &[NEW_OBJECT, STREAM, ETAGS]),
-        "CopyObject" => {
-            (&[], &[NEW_OBJECT, SOURCE, ETAGS, &["x-amz-metadata-directive", "x-amz-tagging-directive"]])
+/// Finds a call.
+pub fn row(call: &str) -> S3Result<Row> {
+    use Action as A;
+    let (action, selectors): (_, &[_]) = match call {
+        "ListBuckets" | "CreateBucket" => return Ok(Row { action: None, selectors: &[] }),
+        "DeleteObjects" => return Ok(Row { action: None, selectors: &["delete"] }),
+        "GetObject" | "HeadObject" | "GetObjectAttributes" => (A::GetObject, &["versionId"]),
+        "PutObject" | "CopyObject" => (A::PutObject, &[]),
+        "DeleteObject" => (A::DeleteObject, &["versionId"]),
+        "GetObjectTagging" => (A::GetObjectTagging, &["versionId"]),
+        "PutObjectTagging" => (A::PutObjectTagging, &["tagging", "versionId"]),
+        "DeleteObjectTagging" => (A::DeleteObjectTagging, &["tagging", "versionId"]),
+        "GetObjectAcl" => (A::GetObjectAcl, &["versionId"]),
+        "PutObjectAcl" => (A::PutObjectAcl, &["acl", "versionId"]),
+        "GetObjectRetention" => (A::GetObjectRetention, &["versionId"]),
+        "PutObjectRetention" => (A::PutObjectRetention, &["retention", "versionId"]),
+        "GetObjectLegalHold" => (A::GetObjectLegalHold, &["versionId"]),
+        "PutObjectLegalHold" => (A::PutObjectLegalHold, &["legal-hold", "versionId"]),
+        "CreateMultipartUpload" => (A::PutObject, &["uploads"]),
+        "UploadPart" | "UploadPartCopy" => (A::PutObject, &["uploadId", "partNumber"]),
+        "CompleteMultipartUpload" => (A::PutObject, &["uploadId"]),
+        "AbortMultipartUpload" => (A::AbortMultipartUpload, &["uploadId"]),
+        "ListParts" => (A::ListMultipartUploadParts, &[]),
+        "ListMultipartUploads" => (A::ListBucketMultipartUploads, &[]),
+        "ListObjects" | "ListObjectsV2" | "HeadBucket" => (A::ListBucket, &[]),
+        "ListObjectVersions" => (A::ListBucketVersions, &[]),
+        "DeleteBucket" => (A::DeleteBucket, &[]),
+        "GetBucketLocation" => (A::GetBucketLocation, &[]),
+        "GetBucketVersioning" => (A::GetBucketVersioning, &[]),
+        "PutBucketVersioning" => (A::PutBucketVersioning, &["versioning"]),
+        "GetBucketTagging" => (A::GetBucketTagging, &[]),
+        "PutBucketTagging" | "DeleteBucketTagging" => (A::PutBucketTagging, &["tagging"]),
+        "GetBucketCors" => (A::GetBucketCORS, &[]),
+        "PutBucketCors" | "DeleteBucketCors" => (A::PutBucketCORS, &["cors"]),
+        "GetBucketLifecycleConfiguration" => (A::GetLifecycleConfiguration, &[]),
+        "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => {
+            (A::PutLifecycleConfiguration, &["lifecycle"])
         }
-        "DeleteObject" => (
-            &["versionId"],
-            &[BYPASS, &["if-match", "x-amz-if-match-size", "x-amz-if-match-last-modified-time"]],
-        ),
-        "DeleteObjects" => (&["delete"], &[BYPASS]),
-        "GetObjectAttributes" => (
-            &["attributes", "versionId"],
-            &[ETAGS, TIMES, &["x-amz-object-attributes", "x-amz-max-parts", "x-amz-part-number-marker"]],
-        ),
-        "GetObjectTagging" | "PutObjectTagging" | "DeleteObjectTagging" => (&["tagging", "versionId"], &[]),
-        "CreateMultipartUpload" => (&["uploads"], &[NEW_OBJECT, &["x-amz-checksum-type"]]),
-        "UploadPart" => (&["uploadId", "partNumber"], &[STREAM]),
-        "UploadPartCopy" => (&["uploadId", "partNumber"], &[SOURCE, &["x-amz-copy-source-range"]]),
-        "CompleteMultipartUpload" => {
-            (&["uploadId"], &[ETAGS, &["x-amz-checksum-type", "x-amz-mp-object-size"]])
+        "GetBucketAcl" => (A::GetBucketAcl, &[]),
+        "PutBucketAcl" => (A::PutBucketAcl, &["acl"]),
+        "GetBucketPolicy" => (A::GetBucketPolicy, &[]),
+        "PutBucketPolicy" => (A::PutBucketPolicy, &["policy"]),
+        "DeleteBucketPolicy" => (A::DeleteBucketPolicy, &["policy"]),
+        "GetBucketPolicyStatus" => (A::GetBucketPolicyStatus, &[]),
+        "GetPublicAccessBlock" => (A::GetBucketPublicAccessBlock, &[]),
+        "PutPublicAccessBlock" | "DeletePublicAccessBlock" => {
+            (A::PutBucketPublicAccessBlock, &["publicAccessBlock"])
         }
-        "AbortMultipartUpload" => (&["uploadId"], &[]),
-        "ListParts" => (&["uploadId", "max-parts", "part-number-marker", "encoding-type"], &[]),
-        "ListMultipartUploads" => (
-            &[
-                "uploads",
-                "prefix",
-                "delimiter",
-                "encoding-type",
-                "max-uploads",
-                "key-marker",
-                "upload-id-marker",
-            ],
-            &[],
-        ),
-        "ListObjects" => (&["prefix", "delimiter", "encoding-type", "max-keys", "marker"], &[LISTING]),
-        "ListObjectsV2" => (
-            &[
-                "list-type",
-                "prefix",
-                "delimiter",
-                "encoding-type",
-                "max-keys",
-                "continuation-token",
-                "start-after",
-                "fetch-owner",
-            ],
-            &[LISTING],
-        ),
-        "ListObjectVersions" => (
-            &[
-                "versions",
-                "prefix",
-                "delimiter",
-                "encoding-type",
-                "max-keys",
-                "key-marker",
-                "version-id-marker",
-            ],
-            &[LISTING],
-        ),
-        "ListBuckets" => (&["prefix", "max-buckets", "continuation-token"], &[]),
-        "CreateBucket" => {
-            (&[], &[&["x-amz-acl", "x-amz-object-ownership", "x-amz-bucket-object-lock-enabled"]])
+        "GetBucketOwnershipControls" => (A::GetBucketOwnershipControls, &[]),
+        "PutBucketOwnershipControls" | "DeleteBucketOwnershipControls" => {
+            (A::PutBucketOwnershipControls, &["ownershipControls"])
         }
-        "HeadBucket" | "DeleteBucket" => (&[], &[]),
-        "GetBucketLocation" => (&["location"], &[]),
-        "GetBucketVersioning" | "PutBucketVersioning" => (&["versioning"], &[]),
-        "GetBucketTagging" | "PutBucketTagging" | "DeleteBucketTagging" => (&["tagging"], &[]),
-        "GetBucketCors" | "PutBucketCors" | "DeleteBucketCors" => (&["cors"], &[]),
-        // The header concerns only transitions, which are refused.
-        "GetBucketLifecycleConfiguration" | "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => {
-            (&["lifecycle"], &[&["x-amz-transition-default-minimum-object-size"]])
-        }
-        _ => return None,
-    })
+        "GetObjectLockConfiguration" => (A::GetBucketObjectLockConfiguration, &[]),
+        "PutObjectLockConfiguration" => (A::PutBucketObjectLockConfiguration, &["object-lock"]),
+        "GetBucketEncryption" => (A::GetEncryptionConfiguration, &[]),
+        "PutBucketEncryption" | "DeleteBucketEncryption" => (A::PutEncryptionConfiguration, &["encryption"]),
+        "GetBucketNotificationConfiguration" => (A::GetBucketNotification, &[]),
+        "PutBucketNotificationConfiguration" => (A::PutBucketNotification, &["notification"]),
+        "GetBucketWebsite" => (A::GetBucketWebsite, &[]),
+        "DeleteBucketWebsite" => (A::DeleteBucketWebsite, &["website"]),
+        "GetBucketReplication" => (A::GetReplicationConfiguration, &[]),
+        "DeleteBucketReplication" => (A::PutReplicationConfiguration, &["replication"]),
+        "GetBucketLogging" => (A::GetBucketLogging, &[]),
+        "GetBucketRequestPayment" => (A::GetBucketRequestPayment, &[]),
+        "GetBucketAccelerateConfiguration" => (A::GetAccelerateConfiguration, &[]),
+        _ => return Err(s3_error!(NotImplemented, "{call} is not supported")),
+    };
+    Ok(Row { action: Some(action), selectors })
 }
 
-fn is_in(names: &[&str], name: &str) -> bool {
-    names.iter().any(|known| if known.ends_with('-') { name.starts_with(known) } else { name == *known })
-}
-
-/// Whether a header asks the server for something.
-fn is_significant(name: &str) -> bool {
-    name.starts_with("x-amz-") || name.starts_with("if-") || name == "content-range"
-}
-
-/// Refuses a request with anything unsupported. Returns the headers that its query contains.
-pub fn check(call: &str, headers: &HeaderMap, query: &[(String, String)]) -> S3Result<HeaderMap> {
-    let (parameters, groups) =
-        row(call).ok_or_else(|| s3_error!(NotImplemented, "{call} is not supported"))?;
-    let mut query_headers = HeaderMap::new();
-    for (name, value) in query.iter().filter(|(name, _)| !is_in(parameters, name)) {
-        let name = name.to_ascii_lowercase();
-        // AWS leaves the other parameters with `x-` to its users.
-        if is_in(SIGNATURE, &name) || name.starts_with("x-") && !name.starts_with("x-amz-") {
-            continue;
+/// Whether a header of a change asks for a guarantee that this call does not give.
+fn is_unkept(call: &str, name: &str) -> bool {
+    match name {
+        "if-match" => {
+            !matches!(call, "PutObject" | "CopyObject" | "CompleteMultipartUpload" | "DeleteObject")
         }
-        // s3s reads the other headers itself, and does not look into the query.
-        if !is_in(
-            &["x-amz-meta-", "x-amz-checksum-", "x-amz-tagging", "x-amz-acl", "x-amz-storage-class"],
-            &name,
-        ) && !is_in(COMMON, &name)
-        {
-            return Err(s3_error!(NotImplemented, "the parameter {name} of {call} is not supported"));
-        }
-        // The presigner of AWS's JavaScript SDK adds the CRC of an empty body, whatever the upload will be.
-        if name == "x-amz-checksum-crc32" && value == "AAAAAA==" {
-            continue;
-        }
-        let pair = HeaderName::try_from(&name).ok().zip(HeaderValue::try_from(value).ok());
-        let (name, value) =
-            pair.ok_or_else(|| s3_error!(InvalidArgument, "the parameter {name} is no valid header"))?;
-        query_headers.try_insert(name, value).map_err(|_| s3_error!(MetadataTooLarge))?;
+        "if-none-match" => !matches!(call, "PutObject" | "CopyObject" | "CompleteMultipartUpload"),
+        "x-amz-if-match-size" | "x-amz-if-match-last-modified-time" => call != "DeleteObject",
+        "if-unmodified-since" | "content-range" | "x-amz-write-offset-bytes" | "x-amz-rename-source" => true,
+        "x-amz-checksum-algorithm" | "x-amz-checksum-mode" | "x-amz-checksum-type" => false,
+        _ if name.starts_with("x-amz-checksum-") => Algorithm::parse(name).is_err(),
+        _ => name.starts_with("x-amz-if-"),
     }
-    for (name, value) in headers.iter().chain(&query_headers) {
-        let name = name.as_str();
-        if !is_significant(name) {
-            continue;
-        }
-        // Both the signature and the calls would skip it.
-        if str::from_utf8(value.as_bytes()).is_err() {
-            return Err(s3_error!(InvalidArgument, "the header {name} is not UTF-8"));
-        }
-        if is_in(COMMON, name) {
-            continue;
-        }
-        if !groups.iter().any(|group| is_in(group, name)) {
-            return Err(s3_error!(NotImplemented, "the header {name} of {call} is not supported"));
-        }
-        if let Some((_, only)) = ONLY_VALUES.iter().find(|(known, _)| *known == name)
-            && !value.is_empty()
-            && !value.as_bytes().eq_ignore_ascii_case(only.as_bytes())
-        {
-            return Err(s3_error!(
-                NotImplemented,
-                "the header {name} is supported only with the value {only}"
-            ));
-        }
+}
+
+/// The header that a parameter or a field of a form stands for. `name` is in lower case, and begins with `x-amz-`.
+pub fn as_header(name: &str, value: &str) -> S3Result<Option<(HeaderName, HeaderValue)>> {
+    // The presigner of AWS's JavaScript SDK adds the CRC of an empty body, whatever the upload will be.
+    if SIGNATURE.contains(&name) || name == "x-amz-checksum-crc32" && value == "AAAAAA==" {
+        return Ok(None);
+    } else if ONLY_AS_HEADERS.iter().any(|start| name.starts_with(start)) {
+        return Err(s3_error!(NotImplemented, "{name} is supported only as a header"));
     }
-    Ok(query_headers)
+    let pair = HeaderName::try_from(name).ok().zip(HeaderValue::from_bytes(value.as_bytes()).ok());
+    pair.map(Some).ok_or_else(|| s3_error!(InvalidArgument, "{name:?} is no valid header"))
+}
+
+impl Row {
+    /// Whether the call is about the version that its request names.
+    pub fn takes_version(&self) -> bool {
+        self.selectors.contains(&"versionId")
+    }
+
+    /// Version 2 does not sign these selectors. The holder of a presigned PUT could add one, and remove a legal hold.
+    pub fn needs_version_4(&self) -> bool {
+        let unsigned = ["retention", "legal-hold", "encryption", "publicAccessBlock", "ownershipControls"];
+        self.selectors.iter().any(|name| unsigned.contains(name))
+    }
+
+    /// Refuses a request that would not get what it asks for. Returns its headers, with those in its query.
+    pub fn check(
+        &self,
+        call: &str,
+        method: &Method,
+        mut headers: HeaderMap,
+        query: &[(String, String)],
+    ) -> S3Result<HeaderMap> {
+        for (name, value) in query.iter().filter(|(name, _)| !self.selectors.contains(&name.as_str())) {
+            let lower = name.to_ascii_lowercase();
+            if lower.starts_with("x-amz-") {
+                let Some((name, value)) = as_header(&lower, value)? else { continue };
+                headers.try_insert(name, value).map_err(|_| s3_error!(MetadataTooLarge))?;
+            } else if !method.is_safe()
+                && (value.is_empty() && !lower.starts_with("x-") || SELECTORS.contains(&name.as_str()))
+            {
+                // s3s would take `DELETE /bucket?unknown` for `DeleteBucket`.
+                return Err(s3_error!(NotImplemented, "the parameter {name:?} of {call} is not supported"));
+            }
+        }
+        for (name, value) in headers.iter().map(|(name, value)| (name.as_str(), value)) {
+            // Both the signature and the calls would skip it.
+            if (name.starts_with("x-amz-") || name.starts_with("if-"))
+                && str::from_utf8(value.as_bytes()).is_err()
+            {
+                return Err(s3_error!(InvalidArgument, "the header {name} is not UTF-8"));
+            } else if !method.is_safe() && is_unkept(call, name) {
+                return Err(s3_error!(NotImplemented, "the header {name} of {call} is not supported"));
+            }
+        }
+        Ok(headers)
+    }
 }

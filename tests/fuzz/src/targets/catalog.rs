@@ -62,6 +62,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
             user: String::new(),
+            read_only: false,
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {

@@ -55,7 +55,7 @@ impl Observer for Run {
             Body::Delete(delete) => delete.deletions.first_mut()?.rule.as_mut()?,
             Body::Allocate(wanted) => {
                 wanted.bytes = match wanted.purpose() {
-                    Purpose::Small => wanted.bytes.min(SMALL_ALLOCATION_BYTES),
+                    Purpose::Small | Purpose::Gaps => wanted.bytes.min(SMALL_ALLOCATION_BYTES),
                     Purpose::Zeroing => wanted.bytes.min(ZEROING_ALLOCATION_BYTES),
                     Purpose::Large => wanted.bytes,
                 };

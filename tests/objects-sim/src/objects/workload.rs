@@ -76,7 +76,7 @@ impl Workload {
         let entry = if known.entries.is_empty() { Entry::default() } else { random.pick(&known.entries) };
         let (seen, replaced) = self.choose_seen(&entry);
         let mut rule =
-            Rule { condition: None, seen, request: if random.one_in(2) { token } else { token | UNNAMED } };
+            Rule { seen, request: if random.one_in(2) { token } else { token | UNNAMED }, ..Rule::default() };
         let deletion =
             |version, rule| Work::Delete(token, Deletion { key: key.to_owned(), version, rule: Some(rule) });
         let (work, step) = match random.below(20) {

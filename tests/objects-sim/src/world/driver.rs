@@ -224,6 +224,7 @@ impl Driver {
                 sleep(world.delay()).await;
                 Some(Input::Fenced(session))
             }),
+            Action::Notify => unreachable!("no bucket has a webhook"),
             Action::Zero => world.meta(volume.appointment as usize % NODES).gateway.zero(OBJECT_STORE),
         }
     }

@@ -184,6 +184,9 @@ pub fn settings(settings: &ClusterSettings) -> String {
         0 => ("Pools", "keep their number of groups (group-count-delay)".to_owned()),
         ms => ("Pools", format!("get the groups that they need after {} s (group-count-delay)", ms / 1000)),
     }));
+    if settings.blocks_public_access {
+        lines.push(("Buckets", "are never public (public-access)".to_owned()));
+    }
     lines.extend(scrub_settings(settings));
     facts(&lines)
 }

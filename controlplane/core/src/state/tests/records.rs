@@ -211,6 +211,7 @@ fn commands_and_replies_survive_their_encoding() {
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
             user: String::new(),
+            read_only: false,
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {
@@ -239,6 +240,12 @@ fn commands_and_replies_survive_their_encoding() {
         Command::RemoveFileSnapshot(KnownFileSnapshot { store: 9, data_snapshot: 7 }),
         Command::RollBackFileSystem(KnownFileSnapshot { store: 9, data_snapshot: 7 }),
         Command::SetStorePolicy(SetStorePolicy { store: 8, policy: "capacity".into(), related: true }),
+        Command::SetWebhook(proto::Webhook {
+            name: "a".into(),
+            url: "http://a.test".into(),
+            token: "b".into(),
+        }),
+        Command::RemoveWebhook(proto::DeleteWebhookRequest { name: "a".into() }),
     ];
     for command in commands {
         assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));

@@ -106,12 +106,12 @@ fn damaged_buckets_are_found() {
     assert_reported("belongs to no value", |txn| txn.delete(entry()));
     assert_reported("belongs to no value", |txn| txn.put(keys::index(CONTENT + 1), &()));
     assert_reported("has no counts", |txn| txn.delete(keys::counts(BUCKET)));
-    assert_reported("counts (0, 0, 0)", |txn| txn.put(keys::counts(BUCKET), &Counts::default()));
-    assert_reported("and has (0, 0, 0)", |txn| {
+    assert_reported("counts Counts { values: 0", |txn| txn.put(keys::counts(BUCKET), &Counts::default()));
+    assert_reported("and has Counts { values: 0", |txn| {
         txn.delete(entry());
         txn.put(keys::with(GARBAGE, CONTENT), &());
     });
-    assert_reported("two owners", |txn| {
+    assert_reported("has 2 owners, and counts 1", |txn| {
         txn.put(Named::Uploads.of(BUCKET, "b"), &Upload { id: CONTENT, ..Upload::default() });
     });
     assert_reported("null version", |txn| txn.put_number(Named::NullVersions.of(BUCKET, "a"), CONTENT));

@@ -1,123 +1,21 @@
-"""The cases of s3.rs: boto3, and requests that no library would send.
-
-The environment has ENDPOINTS (one for each node), a key for all buckets, LIMITED_KEY for `limited-*`,
-and SERVER_PID of the first node's xsan-meta. The argument names a class of cases.
-"""
+"""The calls about objects, and requests beyond their limits."""
 
 import base64
-import contextlib
 import datetime
 import hashlib
 import hmac
-import http.client
 import io
 import os
 import random
-import re
 import socket
-import time
-import unittest
-import urllib.parse
-import zlib
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 
-import boto3
-from botocore.auth import HmacV1Auth, S3SigV4Auth
-from botocore.awsrequest import AWSRequest
-from botocore.config import Config
-from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
-
-ENDPOINTS = os.environ["ENDPOINTS"].split()
-KEY = (os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"])
-MIB = 1 << 20
-WAIT_S = 120
-UNSIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+from common import (KEY, MIB, NODES, UNSIGNED_CHUNKS, OwnBuckets, begin, client, connect, crc32, follow, reply, s3, send,
+                    signed, signed_v2)
 
 
-def client(endpoint=ENDPOINTS[0], key=KEY, signature="s3v4"):
-    config = Config(signature_version=signature, retries={"total_max_attempts": 1}, read_timeout=WAIT_S)
-    return boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=config,
-                        aws_access_key_id=key[0], aws_secret_access_key=key[1])
-
-
-NODES = [client(endpoint) for endpoint in ENDPOINTS]
-s3 = NODES[0]
-
-
-def crc32(data):
-    return base64.b64encode(zlib.crc32(data).to_bytes(4, "big")).decode()
-
-
-class Signer(S3SigV4Auth):
-    """Signs the digest that a case has chosen."""
-
-    def payload(self, request):
-        return request.context["digest"]
-
-
-def signed(method, path, headers, digest="UNSIGNED-PAYLOAD"):
-    request = AWSRequest(method, ENDPOINTS[0] + path, {name: str(value) for name, value in headers.items()})
-    request.context["digest"] = digest
-    Signer(Credentials(*KEY), "s3", "us-east-1").add_auth(request)
-    return dict(request.headers)
-
-
-def signed_v2(method, path, headers):
-    request = AWSRequest(method, ENDPOINTS[0] + path, {name: str(value) for name, value in headers.items()})
-    HmacV1Auth(Credentials(*KEY)).add_auth(request)
-    return dict(request.headers)
-
-
-def connect():
-    address = urllib.parse.urlsplit(ENDPOINTS[0])
-    return socket.create_connection((address.hostname, address.port), WAIT_S)
-
-
-def begin(method, path, headers, body=b""):
-    """Sends these bytes as they are, and returns the open connection. Names in other case repeat a header."""
-    lines = {"Host": urllib.parse.urlsplit(ENDPOINTS[0]).netloc, **headers}
-    head = f"{method} {path} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in lines.items())
-    connection = connect()
-    connection.sendall(head.encode("latin-1") + b"\r\n" + body)
-    return connection
-
-
-def reply(connection):
-    with connection:
-        answer = http.client.HTTPResponse(connection)
-        answer.begin()
-        answer.body = answer.read()
-    answer.outcome = (answer.status, answer.body.partition(b"<Code>")[2].partition(b"<")[0].decode())
-    return answer
-
-
-def send(method, path, body=b"", headers=(), digest="UNSIGNED-PAYLOAD"):
-    headers = {"Content-Length": len(body), **dict(headers)}
-    return reply(begin(method, path, signed(method, path, headers, digest), body))
-
-
-def follow(method, url, body=b"", headers=()):
-    return reply(begin(method, url.removeprefix(ENDPOINTS[0]), {"Content-Length": len(body), **dict(headers)}, body))
-
-
-class Cases(unittest.TestCase):
-    def refused(self, code, call, **arguments):
-        with self.assertRaises(ClientError) as caught:
-            call(**arguments)
-        self.assertEqual(caught.exception.response["Error"]["Code"], code)
-
-    def read(self, **arguments):
-        return NODES[-1].get_object(**{**self.at, **arguments})["Body"].read()
-
-    def until(self, condition, failure):
-        deadline = time.monotonic() + WAIT_S
-        while not condition():
-            self.assertLess(time.monotonic(), deadline, failure)
-            time.sleep(0.05)
-
-
-class ThreeNodes(Cases):
+class ThreeNodes(OwnBuckets):
     @classmethod
     def setUpClass(cls):
         # The server waits 20 s for these two. The other cases run meanwhile.
@@ -125,12 +23,6 @@ class ThreeNodes(Cases):
         cls.stalled_body = begin("PUT", "/stalled/a", signed("PUT", "/stalled/a", {"Content-Length": 9}), b"1")
         cls.stalled_headers = connect()
         cls.stalled_headers.sendall(b"PUT /stalled/a HTTP/1.1\r\n")
-
-    def setUp(self):
-        self.bucket = self._testMethodName.replace("_", "-")[:63].rstrip("-")
-        self.at = {"Bucket": self.bucket, "Key": "a"}
-        self.path = f"/{self.bucket}/a"
-        s3.create_bucket(Bucket=self.bucket)
 
     def listed(self, call, field, name, **arguments):
         pages = s3.get_paginator(call).paginate(Bucket=self.bucket, PaginationConfig={"PageSize": 2}, **arguments)
@@ -405,9 +297,13 @@ class ThreeNodes(Cases):
         s3.put_object(**self.at, Body=b"old")
         s3.put_object(Bucket=self.bucket, Key="b", Body=b"other")
         form = {"Content-Length": 1 << 30, "Content-Type": "\xff", "content-type": "multipart/form-data; boundary=b"}
-        self.assertEqual(follow("POST", f"/{self.bucket}", headers=form).outcome, (501, "NotImplemented"))
+        self.assertEqual(follow("POST", f"/{self.bucket}", headers=form).outcome, (400, "MalformedPOSTRequest"))
         url = client(signature="s3").generate_presigned_url("put_object", self.at)
         self.assertEqual(follow("PUT", url + "&tagging&tagging", b"<Tagging><TagSet/></Tagging>").outcome, (400, "InvalidArgument"))
+        listing = client(signature="s3").generate_presigned_url("list_objects", {"Bucket": self.bucket})
+        self.assertIn(b"<ListBucketResult", follow("GET", listing + "&versions?", headers={"Range": "x"}).body)
+        hold = b"<LegalHold><Status>OFF</Status></LegalHold>"
+        self.assertEqual(follow("PUT", url + "&legal-hold", hold).outcome, (403, "AccessDenied"))
         copy = {"x-amz-copy-source": f"{self.bucket}/b", **signed("PUT", self.path, {})}
         repeated = {**copy, "Authorization": "\xff", "authorization": copy["Authorization"]}
         self.assertEqual(follow("PUT", self.path, headers=repeated).outcome, (400, "InvalidArgument"))
@@ -430,92 +326,39 @@ class ThreeNodes(Cases):
         self.refused("InvalidAccessKeyId", client(key=("UNKNOWN", "wrong")).get_object, **self.at)
         self.assertEqual(follow("GET", self.path).outcome, (403, "AccessDenied"))
 
-    def test_unsupported_features_are_refused(self):
-        for extra in [{"ACL": "public-read"}, {"ServerSideEncryption": "AES256"}, {"StorageClass": "GLACIER"},
-                      {"ObjectLockLegalHoldStatus": "ON"}, {"WriteOffsetBytes": 0}]:
-            self.refused("NotImplemented", s3.put_object, **self.at, Body=b"x" * MIB, **extra)
+    def test_unkept_guarantees_are_refused(self):
+        for code, extra in [("NotImplemented", {"ServerSideEncryption": "AES256"}), ("NotImplemented", {"ServerSideEncryption": "aws:kms"}),
+                            ("NotImplemented", {"WriteOffsetBytes": 0}), ("NotImplemented", {"GrantRead": "id=other"}),
+                            ("InvalidRequest", {"ObjectLockLegalHoldStatus": "ON"}), ("AccessDenied", {"ExpectedBucketOwner": "other"})]:
+            self.refused(code, s3.put_object, **self.at, Body=b"x" * MIB, **extra)
         rule = {"Status": "Enabled", "Filter": {}, "Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}
         self.refused("NotImplemented", s3.put_bucket_lifecycle_configuration, Bucket=self.bucket, LifecycleConfiguration={"Rules": [rule]})
-        self.refused("NotImplemented", s3.put_bucket_policy, Bucket=self.bucket, Policy="{}")
-        self.assertEqual(send("DELETE", f"/{self.bucket}?unknown").outcome, (501, "NotImplemented"))
-        self.assertEqual(send("GET", f"{self.path}?response-unknown=1").outcome, (501, "NotImplemented"))
+        for method, path, headers in [("DELETE", f"/{self.bucket}?unknown", {}), ("PUT", f"{self.path}?uploadId=1", {}),
+                                      ("PUT", f"{self.path}?x-amz-copy-source=b%2Fa", {}),
+                                      ("PUT", self.path, {"x-amz-checksum-xxhash3": "AAAA"}),
+                                      ("DELETE", self.path, {"If-Unmodified-Since": "Mon, 01 Jan 2001 00:00:00 GMT"})]:
+            self.assertEqual(send(method, path, headers=headers).outcome, (501, "NotImplemented"), path)
         self.refused("NoSuchKey", self.read)
-        s3.put_object(**self.at, ACL="private", StorageClass="STANDARD")
+
+    def test_other_input_is_taken_as_by_aws(self):
+        name = 'attachment; filename="é.txt"'
+        s3.put_object(**self.at, Body=b"ab" * MIB, ContentDisposition=name, StorageClass="STANDARD_IA")
+        self.assertEqual(send("GET", self.path).headers["Content-Disposition"].encode("latin-1").decode(), name)
+        odd = {"Expires": "0", "x-amz-metadata-directive": "REPLACE", "x-amz-unknown": "1", "x-amz-meta-a": "=?x"}
+        self.assertEqual(send("PUT", self.path, b"new", odd, hashlib.sha256(b"new").hexdigest()).status, 200)
+        self.assertEqual(send("PUT", self.path, b"bad", odd, "0" * 64).outcome, (400, "XAmzContentSHA256Mismatch"))
+        forged = signed("PUT", self.path, odd) | {"Expires": "1"}
+        self.assertEqual(follow("PUT", self.path, b"bad", forged).outcome, (403, "SignatureDoesNotMatch"))
+        self.assertEqual(follow("PUT", self.path, b"bad", {"Expires": "0"}).outcome, (403, "AccessDenied"))
+        answer = send("GET", f"{self.path}?unknown=1", headers={"Range": "lines=1", "If-Modified-Since": "yesterday"})
+        self.assertEqual((answer.status, answer.body, answer.headers["Expires"]), (200, b"new", "0"))
+        for name, code in [("policy", "NoSuchBucketPolicy"), ("website", "NoSuchWebsiteConfiguration"), ("logging", ""),
+                           ("replication", "ReplicationConfigurationNotFoundError"), ("notification", "")]:
+            self.assertEqual(send("GET", f"/{self.bucket}?{name}").outcome, (404 if code else 200, code))
+        self.assertEqual([follow("GET", path).status for path in ["/_health", "/minio/health/live"]], [200, 200])
 
     def test_waiting_ends_for_stalled_requests(self):
         """Cases run in the order of their names, so this one is the last."""
         for connection in [self.stalled_body, self.stalled_headers]:
             self.assertEqual(reply(connection).outcome, (400, "RequestTimeout"))
         self.refused("NoSuchKey", self.read, Bucket="stalled")
-
-
-class OneNode(Cases):
-    """The node has a device of 256 MiB, and the bucket `one`."""
-
-    at = {"Bucket": "one", "Key": "a"}
-
-    def peak_bytes(self):
-        with open(f"/proc/{os.environ['SERVER_PID']}/status") as status:
-            return int(re.search(r"VmHWM:\s*(\d+) kB", status.read())[1]) << 10
-
-    def test_a_bucket_that_needs_more_nodes(self):
-        """With 503, clients would retry."""
-        self.refused("InvalidRequest", s3.create_bucket, Bucket="three")
-
-    def test_stalled_downloads_share_bounded_memory(self):
-        """Each once held 5 MiB."""
-        data = random.Random(4).randbytes(12 * MIB + 3)
-        s3.upload_fileobj(io.BytesIO(data), **self.at)
-        before = self.peak_bytes()
-        with contextlib.ExitStack() as stalled:
-            for _ in range(120):
-                answer = http.client.HTTPResponse(stalled.enter_context(begin("GET", "/one/a", signed("GET", "/one/a", {}))))
-                stalled.enter_context(answer).begin()
-                self.assertEqual(answer.read(1), data[:1])
-            self.assertTrue(self.read(Range="bytes=7-") == data[7:])
-            s3.copy_object(Bucket="one", Key="copy", CopySource=self.at)
-            self.assertTrue(self.read(Key="copy") == data)
-            self.assertTrue(answer.read() == data[1:])
-        grown_mib = (self.peak_bytes() - before) // MIB
-        print(f"120 stalled downloads took {grown_mib} MiB")
-        self.assertLess(grown_mib, 300)
-
-    def test_stalled_uploads_delay_only_large_ones(self):
-        def stall(count):
-            for _ in range(count):
-                stalled.enter_context(begin("PUT", "/one/b", signed("PUT", "/one/b", {"Content-Length": 9 * MIB}), b"1"))
-
-        def is_waiting():
-            puts.append(pool.submit(s3.put_object, **self.at, Body=large))
-            return wait(puts, timeout=2).not_done
-
-        large, puts = b"ab" * MIB, []
-        with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stalled:
-            stall(100)
-            s3.put_object(**self.at, Body=large)
-            stall(100)
-            self.until(is_waiting, "uploads have no limit")
-            s3.put_object(Bucket="one", Key="small", Body=large[:200_000])
-            self.assertFalse(puts[-1].done())
-        puts[-1].result()
-        self.assertTrue(self.read() == large)
-
-    def test_the_cluster_is_full(self):
-        def put(key):
-            answer = send("PUT", f"/one/{key}", data)
-            self.assertIn(answer.outcome, [(200, ""), (507, "InsufficientStorage")])
-            return answer.status == 200
-
-        data = random.Random(5).randbytes(16 * MIB)
-        upload = self.at | {"UploadId": s3.create_multipart_upload(**self.at)["UploadId"]}
-        count = next(key for key in range(17) if not put(key))
-        self.refused("InsufficientStorage", s3.put_object, Bucket="one", Key="0", Body=data[::-1] * 2)
-        self.refused("InsufficientStorage", s3.upload_part, **upload, PartNumber=1, Body=data * 2)
-        self.refused("NoSuchKey", self.read, Key=str(count))
-        self.assertTrue(self.read(Key="0") == data)
-        objects = [{"Key": str(key)} for key in range(count)]
-        self.assertEqual(s3.delete_objects(Bucket="one", Delete={"Objects": objects})["Deleted"], objects)
-        self.until(lambda: put("again"), "the space is not free")
-
-
-unittest.main(verbosity=2)

@@ -1,0 +1,300 @@
+//! The policy of a bucket, in the language of AWS: its parser, and the match of one statement.
+
+use crate::action::{self, Action};
+use crate::condition::Condition;
+use crate::decision::{Caller, Question};
+use crate::json::Json;
+use crate::pattern::{self, Pattern};
+
+/// Largest policy, as at AWS.
+pub const POLICY_BYTES_MAX: usize = 20 << 10;
+/// Most resources and values of conditions together. Each request may be compared with all of them.
+const TEXTS_MAX: usize = 500;
+const VERSION: &str = "2012-10-17";
+/// The version of a policy that names none. It has no variables.
+const FIRST_VERSION: &str = "2008-10-17";
+const RESOURCE_START: &str = "arn:aws:s3:::";
+/// Characters of the policy's own text that an error shows.
+const QUOTE_CHARS: usize = 80;
+
+/// Why a policy is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{element} {problem}")]
+pub struct PolicyError {
+    element: String,
+    problem: String,
+}
+
+fn wrong(element: &str, text: &str, problem: &str) -> PolicyError {
+    let quote = String::from_iter(text.chars().take(QUOTE_CHARS));
+    let element = if text.is_empty() { element.to_owned() } else { format!("{element} {quote:?}") };
+    PolicyError { element, problem: problem.to_owned() }
+}
+
+#[derive(Clone, Debug)]
+pub struct Policy {
+    pub(crate) statements: Vec<Statement>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Principal {
+    Anyone,
+    /// The name or id of a key.
+    Key(String),
+    /// All keys that this user has created.
+    User(String),
+}
+
+/// The items of an element, or with `is_negated` those of its twin with `Not`.
+#[derive(Clone, Debug)]
+struct Listed<T> {
+    items: Vec<T>,
+    is_negated: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Statement {
+    pub allows: bool,
+    principals: Listed<Principal>,
+    actions: Vec<Action>,
+    /// As `BUCKET` or `BUCKET/KEY`.
+    resources: Listed<Pattern>,
+    conditions: Vec<Condition>,
+}
+
+/// The fields of an object. Each must be known, and appear once.
+struct Fields<'a>(&'a [(String, Json)]);
+
+impl<'a> Fields<'a> {
+    fn of(json: &'a Json, what: &str, known: &[&str]) -> Result<Self, PolicyError> {
+        let fields = json.fields().ok_or_else(|| wrong(what, "", "is no JSON object"))?;
+        for (index, (name, _)) in fields.iter().enumerate() {
+            if !known.contains(&name.as_str()) {
+                return Err(wrong("the element", name, &format!("is not known in {what}")));
+            } else if fields[..index].iter().any(|(earlier, _)| earlier == name) {
+                return Err(wrong("the element", name, "is repeated"));
+            }
+        }
+        Ok(Self(fields))
+    }
+
+    fn get(&self, name: &str) -> Option<&'a Json> {
+        self.0.iter().find(|(found, _)| found == name).map(|(_, value)| value)
+    }
+
+    fn text(&self, name: &str) -> Result<Option<&'a str>, PolicyError> {
+        match self.get(name) {
+            None => Ok(None),
+            Some(Json::Text(text)) => Ok(Some(text)),
+            Some(_) => Err(wrong(name, "", "is no text")),
+        }
+    }
+
+    /// Returns the element or its twin, and whether it is the twin.
+    fn either(&self, name: &str) -> Result<(&'a Json, bool), PolicyError> {
+        match (self.get(name), self.get(&format!("Not{name}"))) {
+            (Some(value), None) => Ok((value, false)),
+            (None, Some(value)) => Ok((value, true)),
+            _ => Err(wrong("a statement", "", &format!("needs either {name} or Not{name}"))),
+        }
+    }
+}
+
+fn texts<'a>(element: &str, json: &'a Json) -> Result<Vec<&'a str>, PolicyError> {
+    json.texts().ok_or_else(|| wrong(element, "", "needs a text, or a list of texts"))
+}
+
+fn principal(text: &str) -> Result<Principal, PolicyError> {
+    let arn = text.strip_prefix("arn:aws:iam::").and_then(|rest| rest.split_once(':'));
+    let key = arn.map_or(Some(text), |(_, name)| name.strip_prefix("user/"));
+    match (arn, key) {
+        (None, Some("*")) => Ok(Principal::Anyone),
+        (Some((user, "root")), _) if !user.is_empty() && !user.contains('*') => {
+            Ok(Principal::User(user.to_owned()))
+        }
+        (_, Some(key)) if !key.is_empty() && !key.contains(['*', ':', '/']) => {
+            Ok(Principal::Key(key.to_owned()))
+        }
+        _ => Err(wrong(
+            "the principal",
+            text,
+            "is neither *, arn:aws:iam:::user/KEY nor arn:aws:iam::USER:root",
+        )),
+    }
+}
+
+fn principals(json: &Json) -> Result<Vec<Principal>, PolicyError> {
+    if matches!(json, Json::Text(text) if text == "*") {
+        return Ok(vec![Principal::Anyone]);
+    }
+    let kinds = Fields::of(json, "a principal", &["AWS", "CanonicalUser"])?.0;
+    let names = kinds.iter().map(|(kind, names)| texts(kind, names)).collect::<Result<Vec<_>, _>>()?;
+    let all: Vec<_> = names.into_iter().flatten().map(principal).collect::<Result<_, _>>()?;
+    if all.is_empty() { Err(wrong("a principal", "", "is empty")) } else { Ok(all) }
+}
+
+fn actions((json, is_negated): (&Json, bool)) -> Result<Vec<Action>, PolicyError> {
+    let lower = |name: &str| format!("s3:{}", name.to_ascii_lowercase());
+    let known = Vec::from_iter(Action::ALL.iter().map(|action| lower(action.name())));
+    let unused = Vec::from_iter(action::UNUSED.iter().map(|name| lower(name)));
+    let patterns = Vec::from_iter(texts("Action", json)?.into_iter().map(str::to_ascii_lowercase));
+    // A misspelt action in a denial would protect nothing.
+    let is_unknown = |text: &&String| !known.iter().chain(&unused).any(|name| pattern::matches(text, name));
+    if let Some(unknown) = patterns.iter().find(is_unknown) {
+        return Err(wrong("the action", unknown, "is not known"));
+    }
+    let is_meant = |name: &String| patterns.iter().any(|text| pattern::matches(text, name)) != is_negated;
+    Ok(Action::ALL.iter().zip(&known).filter(|(_, name)| is_meant(name)).map(|(action, _)| *action).collect())
+}
+
+/// The terms of all statements of one policy.
+struct Parser<'a> {
+    bucket: &'a str,
+    has_variables: bool,
+    text_count: usize,
+}
+
+impl Parser<'_> {
+    fn counted<'a>(&mut self, element: &str, json: &'a Json) -> Result<Vec<&'a str>, PolicyError> {
+        let texts = texts(element, json)?;
+        self.text_count += texts.len();
+        if self.text_count > TEXTS_MAX {
+            return Err(wrong("the policy", "", &format!("has more than {TEXTS_MAX} resources and values")));
+        }
+        Ok(texts)
+    }
+
+    fn resource(&self, text: &str) -> Result<Pattern, PolicyError> {
+        let path = text.strip_prefix(RESOURCE_START).or((text == "*").then_some(text));
+        let is_here = |path: &&str| pattern::matches(path.split('/').next().unwrap_or_default(), self.bucket);
+        let elsewhere =
+            || wrong("the resource", text, &format!("is not below {RESOURCE_START}{}", self.bucket));
+        Pattern::new(path.filter(is_here).ok_or_else(elsewhere)?, self.has_variables)
+            .map_err(|problem| wrong("the resource", text, problem))
+    }
+
+    fn conditions(&mut self, json: &Json) -> Result<Vec<Condition>, PolicyError> {
+        let (mut all, no_object) =
+            (Vec::new(), || wrong("Condition", "", "needs an object for each operator"));
+        for (operator, keys) in json.fields().ok_or_else(no_object)? {
+            for (key, values) in keys.fields().filter(|keys| !keys.is_empty()).ok_or_else(no_object)? {
+                let values = self.counted("a condition", values)?;
+                let condition = Condition::new(operator, key, &values, self.has_variables);
+                all.push(
+                    condition
+                        .map_err(|problem| wrong("the condition", &format!("{operator} {key}"), problem))?,
+                );
+            }
+        }
+        Ok(all)
+    }
+
+    fn statement(&mut self, json: &Json) -> Result<Statement, PolicyError> {
+        let known = [
+            "Sid",
+            "Effect",
+            "Principal",
+            "NotPrincipal",
+            "Action",
+            "NotAction",
+            "Resource",
+            "NotResource",
+            "Condition",
+        ];
+        let fields = Fields::of(json, "a statement", &known)?;
+        let allows = match fields.text("Effect")? {
+            Some("Allow") => true,
+            Some("Deny") => false,
+            _ => return Err(wrong("Effect", "", "must be Allow or Deny")),
+        };
+        let (named, is_negated) = fields.either("Principal")?;
+        if allows && is_negated {
+            return Err(wrong("NotPrincipal", "", "is allowed only with Deny"));
+        }
+        let principals = Listed { items: principals(named)?, is_negated };
+        let (named, is_negated) = fields.either("Resource")?;
+        let resources = self.counted("Resource", named)?.into_iter().map(|text| self.resource(text));
+        let resources = Listed { items: resources.collect::<Result<_, _>>()?, is_negated };
+        let conditions =
+            fields.get("Condition").map(|json| self.conditions(json)).transpose()?.unwrap_or_default();
+        let (named, is_negated) = fields.either("Action")?;
+        let mut actions = actions((named, is_negated))?;
+        if !allows && !is_negated {
+            // As in MinIO. At AWS, `versionId=null` passes a denial of `GetObject`.
+            actions.extend(actions.clone().into_iter().map(Action::of_version));
+        }
+        Ok(Statement { allows, principals, actions, resources, conditions })
+    }
+}
+
+impl Policy {
+    /// Parses the policy of a bucket.
+    pub fn parse(bucket: &str, text: &[u8]) -> Result<Self, PolicyError> {
+        if text.len() > POLICY_BYTES_MAX {
+            return Err(wrong("the policy", "", &format!("has more than {POLICY_BYTES_MAX} bytes")));
+        }
+        let json = serde_json::from_slice(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text));
+        let json: Json = json.map_err(|error| wrong("the policy", "", &format!("is no JSON: {error}")))?;
+        let fields = Fields::of(&json, "the policy", &["Version", "Id", "Statement"])?;
+        let has_variables = match fields.text("Version")? {
+            Some(VERSION) => true,
+            None | Some(FIRST_VERSION) => false,
+            Some(other) => return Err(wrong("the version", other, &format!("is not {VERSION}"))),
+        };
+        let listed = fields.get("Statement").map(Json::items).filter(|items| !items.is_empty());
+        let listed = listed.ok_or_else(|| wrong("the policy", "", "has no statement"))?;
+        let mut parser = Parser { bucket, has_variables, text_count: 0 };
+        Ok(Self { statements: listed.iter().map(|json| parser.statement(json)).collect::<Result<_, _>>()? })
+    }
+
+    /// Whether it allows something to callers that it does not name.
+    pub fn is_public(&self) -> bool {
+        self.statements.iter().any(Statement::is_public)
+    }
+}
+
+impl Principal {
+    fn is(&self, caller: Option<&Caller<'_>>) -> bool {
+        match self {
+            Self::Anyone => true,
+            Self::Key(name) => caller.is_some_and(|caller| caller.name == name || caller.access_key == name),
+            Self::User(name) => caller.is_some_and(|caller| caller.user == name),
+        }
+    }
+}
+
+impl<T> Listed<T> {
+    fn has(&self, is_it: impl FnMut(&T) -> bool) -> bool {
+        self.items.iter().any(is_it) != self.is_negated
+    }
+}
+
+impl Statement {
+    pub fn is_public(&self) -> bool {
+        self.allows
+            && self.principals.items.contains(&Principal::Anyone)
+            && !self.conditions.iter().any(Condition::names_callers)
+    }
+
+    /// Whether it names the caller and the action.
+    pub fn is_about(&self, question: &Question<'_>) -> bool {
+        self.actions.contains(&question.action)
+            && self.principals.has(|principal| principal.is(question.caller.as_ref()))
+    }
+
+    /// `None`: that depends on facts that are not known yet.
+    pub fn applies(&self, question: &Question<'_>, resource: &str) -> Option<bool> {
+        let name = question.caller.map(|caller| caller.name);
+        if !self.is_about(question) || !self.resources.has(|pattern| pattern.matches(name, resource)) {
+            return Some(false);
+        }
+        let mut applies = Some(true);
+        for condition in &self.conditions {
+            match condition.holds(name, question.facts) {
+                Some(false) => return Some(false),
+                holds => applies = applies.and(holds),
+            }
+        }
+        applies
+    }
+}

@@ -1,0 +1,223 @@
+use serde_json::{Value, json};
+
+use super::*;
+
+const OWNER: Caller<'static> = Caller {
+    name: "owner",
+    access_key: "KEY1",
+    user: "",
+    has_bucket: true,
+    is_read_only: false,
+    is_foreign: false,
+};
+const OTHER: Caller<'static> =
+    Caller { name: "anna", access_key: "KEY2", user: "shop", has_bucket: false, ..OWNER };
+
+/// Pairs of a key and a value. The tags of the object are unknown.
+struct Known<'a>(&'a [(&'a str, &'a str)]);
+
+impl Facts for Known<'_> {
+    fn values(&self, key: &str) -> Option<Vec<String>> {
+        let values = self.0.iter().filter(|(name, _)| *name == key).map(|(_, value)| (*value).to_owned());
+        (key != "s3:existingobjecttag/unknown").then(|| values.collect())
+    }
+}
+
+fn statement(effect: &str, changes: &Value) -> Value {
+    let mut all =
+        json!({ "Effect": effect, "Principal": "*", "Action": "s3:*", "Resource": "arn:aws:s3:::b*" });
+    let fields = all.as_object_mut().unwrap();
+    for (name, value) in changes.as_object().unwrap() {
+        fields.remove(name.strip_prefix("Not").unwrap_or(name));
+        fields.insert(name.clone(), value.clone());
+    }
+    all
+}
+
+fn parse(statements: &[Value]) -> Result<Policy, PolicyError> {
+    Policy::parse("box", json!({ "Version": "2012-10-17", "Statement": statements }).to_string().as_bytes())
+}
+
+fn rules(statements: &[Value]) -> Rules {
+    Rules { policy: Some(parse(statements).unwrap()), ..Rules::default() }
+}
+
+fn question(caller: Option<Caller<'static>>, action: Action) -> Question<'static> {
+    let (key, object_acl, facts) = (Some("anna/a.txt"), Some(Acl::Private), &Known(&[]));
+    Question { caller, action, bucket: "box", key, object_acl, facts, is_public_blocked: false }
+}
+
+#[test]
+fn every_action_follows_the_table_for_every_kind_of_caller() {
+    let reader = Caller { is_read_only: true, ..OWNER };
+    let callers = [Some(OWNER), Some(reader), Some(OTHER), Some(Caller { is_foreign: true, ..OTHER }), None];
+    let (allow, deny) = (statement("Allow", &json!({})), statement("Deny", &json!({})));
+    let named = statement("Allow", &json!({ "Principal": { "AWS": "arn:aws:iam:::user/anna" } }));
+    let blocked = |statements| Rules { blocks: Blocks::ALL, acl: Acl::PublicReadWrite, ..rules(statements) };
+    let (public, private) = ([allow.clone()], [named]);
+    // For each caller: all actions, reads, or none.
+    let table = [
+        (Rules::default(), false, "ar---"),
+        (rules(&public), false, "aaa-a"),
+        (rules(&public), true, "ar---"),
+        (blocked(&public), false, "ar---"),
+        (rules(&private), true, "ara--"),
+        (blocked(&private), false, "ara--"),
+        (rules(&[allow, deny]), false, "-----"),
+    ];
+    for (row, (rules, is_public_blocked, rights)) in table.iter().enumerate() {
+        for (caller, right) in callers.into_iter().zip(rights.chars()) {
+            for &action in Action::ALL {
+                let verdict = decide(
+                    rules,
+                    &Question { is_public_blocked: *is_public_blocked, ..question(caller, action) },
+                );
+                let expected = right == 'a' || right == 'r' && action.is_read();
+                assert_eq!(verdict == Verdict::Allowed, expected, "row {row}: {caller:?} {action:?}");
+                assert_ne!(verdict, Verdict::Open);
+            }
+        }
+    }
+}
+
+#[test]
+fn acls_give_only_listings_writes_and_reads() {
+    let allowed = |caller, acl, object_acl| {
+        let (rules, object_acl) = (Rules { acl, ..Rules::default() }, Some(object_acl));
+        let is_allowed = |action: &&Action| {
+            decide(&rules, &Question { object_acl, ..question(caller, **action) }) == Verdict::Allowed
+        };
+        Vec::from_iter(Action::ALL.iter().filter(is_allowed).map(|action| action.name())).join(" ")
+    };
+    let lists = "ListBucket ListBucketVersions ListBucketMultipartUploads";
+    assert_eq!(allowed(None, Acl::PublicRead, Acl::Private), lists);
+    assert_eq!(
+        allowed(None, Acl::PublicReadWrite, Acl::Private),
+        format!("{lists} PutObject DeleteObject AbortMultipartUpload")
+    );
+    assert_eq!(allowed(None, Acl::Private, Acl::PublicReadWrite), "GetObject GetObjectVersion");
+    assert_eq!(allowed(None, Acl::AuthenticatedRead, Acl::AuthenticatedRead), "");
+    assert_eq!(
+        allowed(Some(OTHER), Acl::AuthenticatedRead, Acl::AuthenticatedRead),
+        format!("GetObject GetObjectVersion {lists}")
+    );
+}
+
+#[test]
+fn statements_match_by_principal_action_and_resource() {
+    for (changes, applies) in [
+        (json!({ "Principal": { "AWS": ["x", "KEY2"] } }), true),
+        (json!({ "Principal": { "AWS": "arn:aws:iam::shop:root" } }), true),
+        (json!({ "Principal": { "CanonicalUser": "ann" } }), false),
+        (json!({ "NotPrincipal": { "AWS": "anna" } }), false),
+        (json!({ "Action": ["S3:get*"] }), true),
+        (json!({ "NotAction": "s3:GetObject" }), false),
+        (json!({ "Resource": "arn:aws:s3:::box" }), false),
+        (json!({ "Resource": "arn:aws:s3:::box/${aws:username}/*" }), true),
+        (json!({ "Resource": "arn:aws:s3:::box/*a/?.t*t" }), true),
+        (json!({ "Resource": "arn:aws:s3:::box/*a.txt?" }), false),
+        (json!({ "Resource": "arn:aws:s3:::box/anna*na/a.txt" }), false),
+        (json!({ "NotResource": "arn:aws:s3:::box/bob/*" }), true),
+    ] {
+        let rules = rules(&[statement("Allow", &json!({})), statement("Deny", &changes)]);
+        let verdict = decide(&rules, &question(Some(OTHER), Action::GetObject));
+        assert_eq!(verdict == Verdict::Denied(Denial::Explicit), applies, "{changes}");
+    }
+}
+
+#[test]
+fn conditions_follow_aws_also_for_absent_and_repeated_facts() {
+    let tags = "s3:requestobjecttagkeys";
+    let facts = Known(&[
+        ("aws:sourceip", "10.1.2.3"),
+        ("s3:max-keys", "20"),
+        ("aws:currenttime", "1800000000"),
+        ("aws:securetransport", "false"),
+        (tags, "a"),
+        (tags, "b"),
+    ]);
+    for (operator, key, values, holds) in [
+        ("IpAddress", "aws:SourceIp", json!(["::1", "10.0.0.0/8"]), true),
+        ("NotIpAddress", "aws:SourceIp", json!("10.1.2.3"), false),
+        ("NumericLessThanEquals", "s3:max-keys", json!(20), true),
+        ("NumericNotEquals", "s3:max-keys", json!(["1", "20"]), false),
+        ("DateLessThan", "aws:CurrentTime", json!("2027-01-01"), false),
+        ("DateGreaterThan", "aws:CurrentTime", json!("2027-01-01T00:00:00+01:00"), true),
+        ("Bool", "aws:SecureTransport", json!(false), true),
+        ("StringEquals", "s3:prefix", json!(""), false),
+        ("StringNotEquals", "s3:prefix", json!("a"), true),
+        ("StringLikeIfExists", "s3:prefix", json!("a*"), true),
+        ("StringEquals", "aws:username", json!("an*"), false),
+        ("StringEqualsIgnoreCase", "aws:username", json!("ANNA"), true),
+        ("Null", "s3:prefix", json!("true"), true),
+        ("Null", "s3:max-keys", json!("true"), false),
+        ("ForAllValues:StringEquals", tags, json!(["a", "c"]), false),
+        ("ForAnyValue:StringEquals", tags, json!(["a", "c"]), true),
+        ("ForAnyValue:StringNotEquals", "s3:prefix", json!("a"), false),
+    ] {
+        let rules = rules(&[statement("Allow", &json!({ "Condition": { operator: { key: values } } }))]);
+        let verdict = decide(&rules, &Question { facts: &facts, ..question(Some(OTHER), Action::PutObject) });
+        assert_eq!(verdict == Verdict::Allowed, holds, "{operator} {key}");
+    }
+}
+
+#[test]
+fn an_unknown_object_keeps_the_verdict_open() {
+    let tagged = json!({ "Condition": { "StringEquals": { "s3:ExistingObjectTag/unknown": "x" } } });
+    assert_eq!(
+        decide(&rules(&[statement("Deny", &tagged)]), &question(Some(OWNER), Action::GetObject)),
+        Verdict::Open
+    );
+    assert_eq!(
+        decide(&rules(&[statement("Allow", &tagged)]), &question(None, Action::GetObject)),
+        Verdict::Open
+    );
+    assert_eq!(
+        decide(&Rules::default(), &Question { object_acl: None, ..question(None, Action::GetObject) }),
+        Verdict::Open
+    );
+}
+
+#[test]
+fn a_policy_is_public_unless_it_names_its_callers() {
+    for (condition, is_public) in [
+        (json!({ "IpAddress": { "aws:SourceIp": "10.0.0.0/8" } }), false),
+        (json!({ "IpAddress": { "aws:SourceIp": "0.0.0.0/1" } }), true),
+        (json!({ "NotIpAddress": { "aws:SourceIp": "10.0.0.0/8" } }), true),
+        (json!({ "StringLike": { "aws:username": "a*" } }), true),
+        (json!({ "StringEqualsIfExists": { "aws:username": "anna" } }), true),
+        (json!({ "StringLike": { "aws:Referer": "secret" } }), true),
+    ] {
+        assert_eq!(
+            rules(&[statement("Allow", &json!({ "Condition": condition }))]).is_public(),
+            is_public,
+            "{condition}"
+        );
+    }
+}
+
+#[test]
+fn whatever_would_not_be_evaluated_is_refused() {
+    for (changes, word) in [
+        (json!({ "Conditions": {} }), "Conditions"),
+        (json!({ "Effect": "allow" }), "Effect"),
+        (json!({ "Action": "s3:DeleteObjects" }), "deleteobjects"),
+        (json!({ "Action": [] }), "Action"),
+        (json!({ "Principal": { "Service": "logging" } }), "Service"),
+        (json!({ "Principal": { "AWS": "arn:aws:iam::1:role/a" } }), "role/a"),
+        (json!({ "NotPrincipal": { "AWS": "a" } }), "NotPrincipal"),
+        (json!({ "Resource": "arn:aws:s3:::other/*" }), "other"),
+        (json!({ "Resource": "arn:aws:s3:::box/${jwt:sub}" }), "variable"),
+        (json!({ "Resource": vec!["*"; 501] }), "500"),
+        (json!({ "Sid": "x".repeat(POLICY_BYTES_MAX) }), "bytes"),
+        (json!({ "Condition": { "StringEquals": { "aws:SourceVpc": "a" } } }), "aws:SourceVpc"),
+        (json!({ "Condition": { "ArnLike": { "s3:prefix": "a" } } }), "ArnLike"),
+        (json!({ "Condition": { "IpAddress": { "aws:SourceIp": "10.0.0" } } }), "networks"),
+    ] {
+        let error = parse(&[statement("Allow", &changes)]).unwrap_err().to_string();
+        assert!(error.contains(word), "{error}");
+    }
+    let twice = br#"{"Statement": {"Effect": "Deny", "Effect": "Allow"}}"#;
+    assert!(Policy::parse("box", twice).unwrap_err().to_string().contains("repeated"));
+    assert!(Policy::parse("box", &[b'['; 10_000]).is_err());
+}

@@ -1,0 +1,80 @@
+//! The retention and legal hold of an object, in headers and documents. The service enforces them.
+
+use http::HeaderMap;
+use s3s::dto::{ObjectLockLegalHoldStatus as Hold, ObjectLockMode as Mode, Timestamp, TimestampFormat};
+use s3s::{S3Result, s3_error};
+use xsan_meta_core::proto::{Attributes, Retention};
+
+use crate::access::Gate;
+use crate::request::header;
+use crate::wire;
+
+const MODE: &str = "x-amz-object-lock-mode";
+const UNTIL: &str = "x-amz-object-lock-retain-until-date";
+const HOLD: &str = "x-amz-object-lock-legal-hold";
+
+/// Whether a mode is that of compliance. `None`: it is no mode.
+pub fn is_compliance(mode: &str) -> Option<bool> {
+    [Mode::GOVERNANCE, Mode::COMPLIANCE].contains(&mode).then_some(mode == Mode::COMPLIANCE)
+}
+
+pub const fn mode(retention: Retention) -> &'static str {
+    if retention.is_compliance { Mode::COMPLIANCE } else { Mode::GOVERNANCE }
+}
+
+/// Whether a status is that of a legal hold. `None`: it is no status.
+pub fn is_held(status: &str) -> Option<bool> {
+    [Hold::ON, Hold::OFF].contains(&status).then_some(status == Hold::ON)
+}
+
+/// Refuses a retention that has ended.
+pub fn retention(is_compliance: bool, until: &Timestamp) -> S3Result<Retention> {
+    let until_unix_ms = wire::unix_ms(until).min(wire::UNIX_MS_MAX);
+    if until_unix_ms <= wire::now_unix_ms() {
+        return Err(s3_error!(InvalidArgument, "the end of a retention must be in the future"));
+    }
+    Ok(Retention { until_unix_ms, is_compliance })
+}
+
+/// The retention and the legal hold that the headers of a put ask for.
+pub fn of_request(headers: &HeaderMap) -> S3Result<(Option<Retention>, bool)> {
+    let text = |name| header(headers, name).filter(|text| !text.is_empty());
+    let is_held = text(HOLD)
+        .map_or(Some(false), is_held)
+        .ok_or_else(|| s3_error!(InvalidArgument, "{HOLD} must be ON or OFF"))?;
+    let until = text(UNTIL).map(|text| Timestamp::parse(TimestampFormat::DateTime, text));
+    match (text(MODE).map(is_compliance), until) {
+        (None, None) => Ok((None, is_held)),
+        (Some(Some(is_compliance)), Some(Ok(until))) => {
+            Ok((Some(retention(is_compliance, &until)?), is_held))
+        }
+        _ => Err(s3_error!(
+            InvalidArgument,
+            "a retention needs GOVERNANCE or COMPLIANCE in {MODE}, and a time in {UNTIL}"
+        )),
+    }
+}
+
+/// Whether a request asks to bypass a retention of governance.
+pub fn is_bypassed(headers: &HeaderMap) -> bool {
+    header(headers, "x-amz-bypass-governance-retention").is_some_and(|text| text.eq_ignore_ascii_case("true"))
+}
+
+/// Refuses a bucket without object lock.
+pub async fn require(gate: &Gate) -> S3Result {
+    let missing = || {
+        s3_error!(InvalidRequest, "the bucket has no object lock; turn it on with PutObjectLockConfiguration")
+    };
+    gate.require(move |_, terms| if terms.has_lock { Ok(()) } else { Err(missing()) }).await
+}
+
+/// Adds the lock of an object to a reply.
+pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
+    if let Some(retention) = attributes.retention {
+        wire::set(headers, MODE, mode(retention));
+        wire::set(headers, UNTIL, &wire::date_time(retention.until_unix_ms));
+    }
+    if attributes.has_legal_hold {
+        wire::set(headers, HOLD, Hold::ON);
+    }
+}

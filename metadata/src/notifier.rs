@@ -1,0 +1,167 @@
+//! Delivers the notices of one object store to their webhooks, while this process runs its service.
+//!
+//! Each webhook gets one notice at a time, in order, as the JSON of S3's events. A failed one is repeated for ever.
+//!
+//! Invariant: a notice is dropped only after its webhook has answered with success, or was deleted.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use tokio::time::{Instant, sleep};
+use ureq::Agent;
+use ureq::tls::{RootCerts, TlsConfig};
+use xsan_meta_core::proto::{DropNotices, ListNotices, Notice, Refusal};
+use xsan_meta_gateway::Gateway;
+use xsan_protocol::backoff::Backoff;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{ObjectStore, Webhook};
+
+use crate::problems::Problems;
+
+/// Longest time for one request to a webhook.
+const POST_WAIT: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+/// `health` reports a webhook that has failed for this long.
+const FAILING_AFTER: Duration = Duration::from_secs(5);
+
+/// Clones share the deliveries.
+#[derive(Clone)]
+pub struct Notifier {
+    store: Arc<ObjectStore>,
+    gateway: Gateway,
+    problems: Problems,
+    /// The webhooks that have a task. The empty name stands for the task that looks for queues.
+    served: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Notifier {
+    pub fn new(store: ObjectStore, gateway: Gateway, problems: Problems) -> Self {
+        Self { store: Arc::new(store), gateway, problems, served: Arc::default() }
+    }
+
+    fn served(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.served.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts a task for each queue that has none. The service calls this again and again while notices wait.
+    pub fn wake(&self) {
+        self.start(String::new());
+    }
+
+    fn start(&self, webhook: String) {
+        if !self.served().insert(webhook.clone()) {
+            return;
+        }
+        let this = self.clone();
+        tokio::spawn(async move {
+            let object = format!("webhook {webhook} of {}", this.store.describe());
+            if let Err(refusal) = this.deliver(&webhook, &object).await {
+                tracing::debug!(code = refusal.code, "the notifications for {object} wait: {refusal}");
+            }
+            this.problems.clear(&object);
+            this.served().remove(&webhook);
+        });
+    }
+
+    /// Returns when the queue is empty, or another process runs the service.
+    async fn deliver(&self, name: &str, object: &str) -> Result<(), Refusal> {
+        let (mut backoff, mut failing_since, mut agent) = (BACKOFF, None, None);
+        while self.gateway.link().catalog().appoints(&self.store) {
+            let listed =
+                self.gateway.call_store(self.store.id, ListNotices { webhook: name.to_owned() }).await?;
+            listed.queues.keys().for_each(|other| self.start(other.clone()));
+            let Some(queue) = listed.queues.get(name) else { break };
+            let known = self.gateway.link().catalog().webhook(name).cloned();
+            let webhook =
+                if known.is_some() { known } else { self.gateway.catalog().await?.webhook(name).cloned() };
+            let (below, failure) = match webhook {
+                Some(webhook) => {
+                    let agent = agent.get_or_insert_with(new_agent).clone();
+                    let posted =
+                        tokio::task::spawn_blocking(move || post_all(&agent, &webhook, &listed.notices));
+                    let (count, failure) =
+                        posted.await.map_err(|_| Refusal::new(Code::Interrupted, object))?;
+                    (queue.first + count, failure)
+                }
+                None => (queue.end, None),
+            };
+            if below > queue.first {
+                self.gateway
+                    .call_store(self.store.id, DropNotices { webhook: name.to_owned(), below })
+                    .await?;
+                (backoff, failing_since) = (BACKOFF, None);
+                self.problems.clear(object);
+            }
+            if let Some(failure) = failure {
+                if failing_since.get_or_insert_with(Instant::now).elapsed() >= FAILING_AFTER {
+                    self.problems.set(self.store.id, object, Code::WebhookBehind, &failure);
+                }
+                sleep(backoff.next_delay()).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// It follows no redirect and uses no proxy, so that only the operator chooses the addresses that nodes call.
+fn new_agent() -> Agent {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(xsan_trust::tls::ring_provider()))
+        .root_certs(RootCerts::PlatformVerifier);
+    let config = Agent::config_builder().tls_config(tls.build()).proxy(None).max_redirects(0);
+    config.http_status_as_error(false).timeout_global(Some(POST_WAIT)).build().into()
+}
+
+/// Returns the number of notices that the webhook has taken, and why it has not taken the next one.
+fn post_all(agent: &Agent, webhook: &Webhook, notices: &[Notice]) -> (u64, Option<String>) {
+    for (count, notice) in (0..).zip(notices) {
+        let mut request = agent.post(&webhook.url).content_type("application/json");
+        if !webhook.token.is_empty() {
+            request = request.header("authorization", format!("Bearer {}", webhook.token));
+        }
+        match request.send(document(notice)) {
+            // A body that is read frees the connection for the next request.
+            Ok(mut reply) if reply.status().is_success() => drop(reply.body_mut().read_to_vec()),
+            Ok(reply) => return (count, Some(format!("its server answers {}", reply.status()))),
+            Err(error) => return (count, Some(format!("its server does not answer: {error}"))),
+        }
+    }
+    (notices.len() as u64, None)
+}
+
+/// The event as AWS describes it. The first two fields are those that MinIO adds.
+fn document(notice: &Notice) -> String {
+    let Notice { event, bucket, key, .. } = notice;
+    let value = notice.value.clone().unwrap_or_default();
+    let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(notice.unix_ms);
+    let mut object = json!({
+        "key": urlencoding::encode(key).replace("%2F", "/").replace("%20", "+"),
+        "sequencer": format!("{:016X}", notice.position),
+    });
+    if event.starts_with("ObjectCreated") {
+        (object["size"], object["eTag"]) = (value.size_bytes.into(), value.etag.clone().into());
+    }
+    if !value.is_null {
+        object["versionId"] = format!("{:016x}", value.id).into();
+    }
+    let record = json!({
+        "eventVersion": "2.1",
+        "eventSource": "aws:s3",
+        "awsRegion": "",
+        "eventTime": time.format(&Rfc3339).unwrap_or_default(),
+        "eventName": event,
+        "userIdentity": { "principalId": notice.client_id },
+        "s3": {
+            "s3SchemaVersion": "1.0",
+            "configurationId": notice.rule,
+            "bucket": { "name": bucket, "arn": format!("arn:aws:s3:::{bucket}") },
+            "object": object,
+        },
+    });
+    json!({ "EventName": format!("s3:{event}"), "Key": format!("{bucket}/{key}"), "Records": [record] })
+        .to_string()
+}

@@ -1,0 +1,181 @@
+"""Who may make which call, in a secure cluster. TENANT_KEY is that of the user `web`, whose prefix is `web-`."""
+
+import datetime
+import json
+import os
+import pathlib
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+from botocore import xform_name
+from botocore.exceptions import ClientError
+from common import ENDPOINTS, Cases, anonymous, cli, client, new_client, s3, try_cli
+
+CALLS_RS = pathlib.Path(__file__).parents[4] / "metadata/s3/src/calls.rs"
+TOMORROW = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(1)
+KEY, UPLOAD, TAGS = {"Key": "a"}, {"Key": "a", "UploadId": None}, {"Tagging": {"TagSet": [{"Key": "a", "Value": "b"}]}}
+SOURCE = {"CopySource": "public-source/a"}
+NO_RIGHTS = json.dumps({"Statement": {"Effect": "Deny", "Principal": {"AWS": "nobody"}, "Action": "s3:*", "Resource": "*"}})
+EXPIRY = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
+AES = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
+
+# The action of each call about a bucket, by the documentation of AWS, and its arguments.
+CALLS = {
+    "GetObject": ("GetObject", KEY),
+    "HeadObject": ("GetObject", KEY),
+    "GetObjectAttributes": ("GetObject", KEY | {"ObjectAttributes": ["ETag"]}),
+    "PutObject": ("PutObject", KEY),
+    "CopyObject": ("PutObject", KEY | SOURCE),
+    "DeleteObject": ("DeleteObject", KEY),
+    "DeleteObjects": ("DeleteObject", {"Delete": {"Objects": [KEY]}}),
+    "GetObjectTagging": ("GetObjectTagging", KEY),
+    "PutObjectTagging": ("PutObjectTagging", KEY | TAGS),
+    "DeleteObjectTagging": ("DeleteObjectTagging", KEY),
+    "GetObjectAcl": ("GetObjectAcl", KEY),
+    "PutObjectAcl": ("PutObjectAcl", KEY | {"ACL": "private"}),
+    "GetObjectRetention": ("GetObjectRetention", KEY),
+    "PutObjectRetention": ("PutObjectRetention", KEY | {"Retention": {"Mode": "GOVERNANCE", "RetainUntilDate": TOMORROW}}),
+    "GetObjectLegalHold": ("GetObjectLegalHold", KEY),
+    "PutObjectLegalHold": ("PutObjectLegalHold", KEY | {"LegalHold": {"Status": "ON"}}),
+    "CreateMultipartUpload": ("PutObject", KEY),
+    "UploadPart": ("PutObject", UPLOAD | {"PartNumber": 1}),
+    "UploadPartCopy": ("PutObject", UPLOAD | SOURCE | {"PartNumber": 1}),
+    "CompleteMultipartUpload": ("PutObject", UPLOAD | {"MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": "1"}]}}),
+    "AbortMultipartUpload": ("AbortMultipartUpload", UPLOAD),
+    "ListParts": ("ListMultipartUploadParts", UPLOAD),
+    "ListMultipartUploads": ("ListBucketMultipartUploads", {}),
+    "ListObjects": ("ListBucket", {}),
+    "ListObjectsV2": ("ListBucket", {}),
+    "HeadBucket": ("ListBucket", {}),
+    "ListObjectVersions": ("ListBucketVersions", {}),
+    "DeleteBucket": ("DeleteBucket", {}),
+    "PutBucketVersioning": ("PutBucketVersioning", {"VersioningConfiguration": {"Status": "Enabled"}}),
+    "PutBucketTagging": ("PutBucketTagging", TAGS),
+    "DeleteBucketTagging": ("PutBucketTagging", {}),
+    "GetBucketCors": ("GetBucketCORS", {}),
+    "PutBucketCors": ("PutBucketCORS", {"CORSConfiguration": {"CORSRules": [{"AllowedMethods": ["GET"], "AllowedOrigins": ["*"]}]}}),
+    "DeleteBucketCors": ("PutBucketCORS", {}),
+    "GetBucketLifecycleConfiguration": ("GetLifecycleConfiguration", {}),
+    "PutBucketLifecycleConfiguration": ("PutLifecycleConfiguration", {"LifecycleConfiguration": {"Rules": [EXPIRY]}}),
+    "DeleteBucketLifecycle": ("PutLifecycleConfiguration", {}),
+    "PutBucketAcl": ("PutBucketAcl", {"ACL": "private"}),
+    "PutBucketPolicy": ("PutBucketPolicy", {"Policy": NO_RIGHTS}),
+    "GetPublicAccessBlock": ("GetBucketPublicAccessBlock", {}),
+    "PutPublicAccessBlock": ("PutBucketPublicAccessBlock", {"PublicAccessBlockConfiguration": {"BlockPublicAcls": True}}),
+    "DeletePublicAccessBlock": ("PutBucketPublicAccessBlock", {}),
+    "PutBucketOwnershipControls": ("PutBucketOwnershipControls", {"OwnershipControls": {"Rules": [{"ObjectOwnership": "ObjectWriter"}]}}),
+    "DeleteBucketOwnershipControls": ("PutBucketOwnershipControls", {}),
+    "GetObjectLockConfiguration": ("GetBucketObjectLockConfiguration", {}),
+    "PutObjectLockConfiguration": ("PutBucketObjectLockConfiguration", {"ObjectLockConfiguration": {"ObjectLockEnabled": "Enabled"}}),
+    "GetBucketEncryption": ("GetEncryptionConfiguration", {}),
+    "PutBucketEncryption": ("PutEncryptionConfiguration", {"ServerSideEncryptionConfiguration": {"Rules": [AES]}}),
+    "DeleteBucketEncryption": ("PutEncryptionConfiguration", {}),
+    "GetBucketNotificationConfiguration": ("GetBucketNotification", {}),
+    "PutBucketNotificationConfiguration": ("PutBucketNotification", {"NotificationConfiguration": {}}),
+    "GetBucketReplication": ("GetReplicationConfiguration", {}),
+    "DeleteBucketReplication": ("PutReplicationConfiguration", {}),
+    "GetBucketAccelerateConfiguration": ("GetAccelerateConfiguration", {}),
+    **{name: (name, {}) for name in [
+        "GetBucketLocation", "GetBucketVersioning", "GetBucketTagging", "GetBucketAcl", "GetBucketPolicy", "DeleteBucketPolicy",
+        "GetBucketPolicyStatus", "GetBucketOwnershipControls", "GetBucketWebsite", "DeleteBucketWebsite", "GetBucketLogging",
+        "GetBucketRequestPayment"]},
+}
+
+
+def set_policy(bucket, effect="Allow", **elements):
+    """Through another node than the calls that follow, which therefore has old settings."""
+    statement = {"Effect": effect, "Principal": "*", "Resource": "*", **elements}
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
+
+
+def may(call, **arguments):
+    try:
+        return not call(**arguments).get("Errors")
+    except ClientError as error:
+        status = error.response["ResponseMetadata"]["HTTPStatusCode"]
+        assert status not in [500, 503], error
+        return status != 403
+
+
+class Rights(Cases):
+    @classmethod
+    def setUpClass(cls):
+        cls.senders = {
+            "writer": new_client("writer"),
+            "reader": new_client("reader", "--read-only"),
+            "other": new_client("other", "--buckets", "other-*"),
+            "tenant": client(ENDPOINTS[-1], os.environ["TENANT_KEY"].split()),
+            "anonymous": anonymous,
+        }
+
+    def who_may(self, name, **arguments):
+        return {who for who, sender in self.senders.items() if may(getattr(sender, xform_name(name)), **arguments)}
+
+    def test_every_call_for_every_sender(self):
+        def check(name):
+            (action, arguments), bucket = CALLS[name], name.lower()
+            s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+            s3.put_object(Bucket=bucket, **KEY)
+            if "UploadId" in arguments:
+                arguments = arguments | {"UploadId": s3.create_multipart_upload(Bucket=bucket, **KEY)["UploadId"]}
+            own = {"writer", "reader"} if action.startswith(("Get", "List")) else {"writer"}
+            for elements, expected in [
+                (None, own),
+                ({"NotAction": f"s3:{action}"}, own),
+                ({"Action": f"s3:{action}", "Principal": {"AWS": ["other", "arn:aws:iam::web:root"]}}, own | {"other"}),
+                ({"Action": f"s3:{action}"}, {"writer", "reader", "other", "anonymous"}),
+                ({"effect": "Deny", "Action": f"s3:{action}", "Principal": {"AWS": "writer"}}, own - {"writer"}),
+            ]:
+                allowed = set()
+                for who, sender in self.senders.items():
+                    # The call before may have replaced it.
+                    if elements and (who == "writer" or "Policy" in name):
+                        set_policy(bucket, **elements)
+                    if may(getattr(sender, xform_name(name)), Bucket=bucket, **arguments):
+                        allowed.add(who)
+                self.assertEqual(allowed, expected, (name, elements))
+
+        served = set(re.findall(r"\((\w+)Input\)", CALLS_RS.read_text()))
+        self.assertEqual(served, CALLS.keys() | {"ListBuckets", "CreateBucket"})
+        s3.create_bucket(Bucket="public-source")
+        s3.put_object(Bucket="public-source", **KEY, ACL="public-read")
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(check, CALLS))
+        self.assertEqual(self.who_may("ListBuckets"), self.senders.keys() - {"anonymous"})
+        self.assertEqual(self.who_may("CreateBucket", Bucket="new"), {"writer"})
+        self.assertEqual(self.who_may("CreateBucket", Bucket="web-new"), {"writer", "tenant"})
+        self.assertEqual(self.who_may("HeadBucket", Bucket="missing"), {"writer", "reader"})
+
+    def test_acls_conditions_and_switches(self):
+        at, own, everyone = {"Bucket": "site", **KEY}, {"writer", "reader"}, {"writer", "reader", "other", "anonymous"}
+        s3.create_bucket(Bucket="site")
+        s3.put_object(**at, ACL="authenticated-read")
+        self.assertEqual(self.who_may("GetObject", **at), own | {"other"})
+        s3.put_object_acl(**at, ACL="public-read")
+        self.assertEqual(self.who_may("GetObject", **at), everyone)
+        self.assertEqual(self.who_may("GetObject", Bucket="site", Key="missing"), own)
+        self.assertFalse(cli("bucket", "set", "site", "--private")["is_public"])
+        self.assertEqual(self.who_may("GetObject", **at), own)
+        self.refused("AccessDenied", s3.put_object, **at, ACL="public-read")
+        self.assertTrue(cli("bucket", "set", "site", "--public-read")["is_public"])
+        self.assertEqual((self.who_may("GetObject", **at), self.who_may("ListObjects", Bucket="site")), (everyone, own))
+        self.refused("InvalidRequest", anonymous.get_object, **at, ResponseContentType="text/html")
+        cli("cluster", "set", "public-access", "block")
+        self.until(lambda: self.who_may("GetObject", **at) == own, "the cluster does not block")
+        self.assertIn("public-access allow", try_cli("bucket", "set", "site", "--public-read").stderr)
+        cli("cluster", "set", "public-access", "allow")
+        set_policy("site", Action="s3:GetObject", Condition={"StringEquals": {"s3:ExistingObjectTag/a": "b"}})
+        self.assertEqual(self.who_may("GetObject", **at), own)
+        s3.put_object_tagging(**at, **TAGS)
+        self.until(lambda: self.who_may("GetObject", **at) == everyone, "the cluster still blocks")
+        s3.delete_public_access_block(Bucket="site")
+        s3.put_object_acl(**at, ACL="private")
+        set_policy("site", Action="s3:ListBucket", Condition={"StringLike": {"s3:prefix": "open/*"}})
+        self.assertEqual([self.who_may("GetObject", Bucket="site", Key=key) for key in ["open/missing", "missing"]], [everyone, own])
+        self.senders["other"].create_bucket(Bucket="other-1")
+        set_policy("site", "Deny", Action="s3:*", Condition={"Bool": {"aws:SecureTransport": "true"}})
+        self.assertEqual(self.who_may("CopyObject", Bucket="other-1", **KEY, CopySource=at), set())
+        self.refused("AccessDenied", s3.delete_bucket_policy, Bucket="site")
+        cli("bucket", "set", "site", "--remove-access-policy")
+        self.assertEqual(self.who_may("CopyObject", Bucket="other-1", **KEY, CopySource=at), {"writer"})
+        self.refused("MalformedPolicy", lambda: set_policy("site", Action="s3:*", Condition={"Bool": {"aws:MultiFactorAuthPresent": "true"}}))
