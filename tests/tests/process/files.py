@@ -83,8 +83,7 @@ class Files(unittest.TestCase):
     def test_lines_appended_by_two_hosts_all_arrive(self):
         def append(number):
             with open([self.a, self.b][number % 2] / "log", "ab", buffering=0) as file:
-                for line in range(100):
-                    file.write(b"%d %d\n" % (number, line))
+                file.writelines(b"%d %d\n" % (number, line) for line in range(100))
 
         list(ThreadPoolExecutor(4).map(append, range(4)))
         lines = [f"{number} {line}" for number in range(4) for line in range(100)]
@@ -255,7 +254,7 @@ class Files(unittest.TestCase):
         def may_read(user):
             # The directories above the mount are closed to these users.
             command = ["setpriv", f"--reuid={user}", "--regid=99", "--clear-groups", "cat", "file"]
-            return subprocess.run(command, cwd=self.b, capture_output=True).stdout == b"secret"
+            return subprocess.run(command, cwd=self.b, capture_output=True, check=False).stdout == b"secret"
 
         self.assertEqual([may_read(1234), may_read(1235)], [True, False])
         (self.b / "file").chmod(0o600)

@@ -23,7 +23,7 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def cli(*words, fails=None):
-    done = subprocess.run([os.environ["CLI"], "--json", *map(str, words)], capture_output=True, text=True, errors="replace")
+    done = subprocess.run([os.environ["CLI"], "--json", *map(str, words)], capture_output=True, text=True, errors="replace", check=False)
     assert (done.returncode != 0) == (fails is not None) and (fails or "") in done.stderr, (words, done)
     return json.loads(done.stdout or "null")
 
@@ -77,7 +77,7 @@ def picture(top):
 
 
 def as_user(directory, script):
-    return subprocess.run(["sh", "-c", script], cwd=directory, user=7, group=7, extra_groups=[], capture_output=True, text=True)
+    return subprocess.run(["sh", "-c", script], cwd=directory, user=7, group=7, extra_groups=[], capture_output=True, text=True, check=False)
 
 
 class Trees(unittest.TestCase):

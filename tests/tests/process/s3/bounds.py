@@ -8,6 +8,7 @@ import os
 import random
 import re
 import time
+import types
 from concurrent.futures import ThreadPoolExecutor
 
 from common import ENDPOINTS, MIB, Cases, begin, reply, s3, send, signed
@@ -16,7 +17,7 @@ from common import ENDPOINTS, MIB, Cases, begin, reply, s3, send, signed
 class OneNode(Cases):
     """The node has a device of 256 MiB, and the bucket `one`."""
 
-    at = {"Bucket": "one", "Key": "a"}
+    at = types.MappingProxyType({"Bucket": "one", "Key": "a"})
 
     def peak_bytes(self):
         with open(f"/proc/{os.environ['SERVER_PID']}/status") as status:
@@ -37,7 +38,7 @@ class OneNode(Cases):
                 stalled.enter_context(answer).begin()
                 self.assertEqual(answer.read(1), data[:1])
             self.assertTrue(self.read(Range="bytes=7-") == data[7:])
-            s3.copy_object(Bucket="one", Key="copy", CopySource=self.at)
+            s3.copy_object(Bucket="one", Key="copy", CopySource=dict(self.at))
             self.assertTrue(self.read(Key="copy") == data)
             self.assertTrue(answer.read() == data[1:])
         grown_mib = (self.peak_bytes() - before) // MIB

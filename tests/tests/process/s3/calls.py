@@ -11,8 +11,23 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
-from common import (KEY, MIB, NODES, UNSIGNED_CHUNKS, OwnBuckets, begin, client, connect, crc32, follow, reply, s3, send,
-                    signed, signed_v2)
+from common import (
+    KEY,
+    MIB,
+    NODES,
+    UNSIGNED_CHUNKS,
+    OwnBuckets,
+    begin,
+    client,
+    connect,
+    crc32,
+    follow,
+    reply,
+    s3,
+    send,
+    signed,
+    signed_v2,
+)
 
 
 class ThreeNodes(OwnBuckets):
