@@ -9,7 +9,8 @@ use xsan_protocol::feature::FeatureLevel;
 
 use crate::harness::{Harness, put_of};
 
-const BYTES: u64 = 40 << 10;
+/// Whole units, because zeroing takes the free pages of a unit along.
+const BYTES: u64 = 128 << 10;
 
 fn set_quota(harness: &mut Harness, bytes: u64) {
     harness.call(Configure { quota_bytes: Some(bytes), ..Configure::default() }).unwrap();
