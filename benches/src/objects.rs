@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::json;
+use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::objects::{ObjectCrowd, service_node};
 use xsan_tests::support::process;
@@ -50,6 +51,9 @@ pub struct Arguments {
     /// Data directory of the other server. It then reads large objects from the disk, as XSAN always does
     #[arg(long, value_name = "DIR", requires = "endpoint")]
     uncache: Option<PathBuf>,
+    /// Directory with the programs of an earlier release. Its bucket has no access policy and no quota
+    #[arg(long, value_name = "DIR", conflicts_with = "endpoint")]
+    earlier: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Duration of the puts, and of the gets, of small objects in each round
@@ -74,7 +78,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Creates a bucket with three replicas, an access policy and a quota, and waits until every node serves it.
+/// Creates a bucket with three replicas, and waits until every node serves it.
 fn serve(cluster: &Cluster) -> Result<Endpoint> {
     nodes::create_replicated(cluster, "bucket", BUCKET)?;
     let key = cluster.cli_json(&["key", "create", "bench"])?;
@@ -89,6 +93,12 @@ fn serve(cluster: &Cluster) -> Result<Endpoint> {
     until_ok("every node to serve S3", SETTLE_DEADLINE, || {
         (0..3).try_for_each(|index| endpoint.connect(index)?.ask("GET", "", "list-type=2", &[]))
     })?;
+    Ok(endpoint)
+}
+
+/// Like `serve`, with an access policy and a quota.
+fn serve_with_rules(cluster: &Cluster) -> Result<Endpoint> {
+    let endpoint = serve(cluster)?;
     // Each request must be compared with the denial.
     let elsewhere = json!({ "NotIpAddress": { "aws:SourceIp": ["127.0.0.0/8", "10.0.0.0/8"] } });
     let denial = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:*", "Resource": "*", "Condition": elsewhere });
@@ -106,7 +116,15 @@ fn measure_speed(arguments: &Arguments) -> Result<()> {
         bucket: BUCKET.to_owned(),
     });
     let cluster = (!arguments.alone).then(|| nodes::start("3GiB")).transpose()?;
-    let endpoints: Vec<_> = other.into_iter().chain(cluster.as_ref().map(serve).transpose()?).collect();
+    let earlier = cluster.as_ref().zip(arguments.earlier.clone()).map(|(cluster, programs)| {
+        cluster.start_beside(3, NodeOptions { programs: Some(programs), ..nodes::options("3GiB") })
+    });
+    let earlier = earlier.transpose()?;
+    let of_earlier =
+        earlier.as_ref().map(serve).transpose()?.map(|one| Endpoint { name: "earlier".to_owned(), ..one });
+    let endpoints = Vec::from_iter(
+        other.or(of_earlier).into_iter().chain(cluster.as_ref().map(serve_with_rules).transpose()?),
+    );
     speed::measure(
         &endpoints,
         arguments.rounds,
