@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Weak};
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -27,6 +28,8 @@ const CACHE_BYTES: usize = 256 << 20;
 /// The file is compacted when deletions have freed this much, and this part of it. So the copying costs less than they did.
 const GAIN_BYTES_MIN: u64 = 2 << 20;
 const GAIN_PART: u64 = 8;
+/// That much must have been free for this long. A file that grows again soon is slower to fill than one that has stayed.
+const GAIN_WAIT: Duration = Duration::from_secs(30);
 /// Largest copy of the records during a compaction, and the memory that each takes besides its key and value.
 const COPY_BYTES_MAX: usize = 256 << 20;
 const COPY_OVERHEAD_BYTES: usize = 96;
@@ -40,6 +43,8 @@ pub struct Database {
     spare_bytes: AtomicU64,
     /// The part of `spare_bytes` that the last compaction has not freed.
     settled_bytes: AtomicU64,
+    /// The time since which a compaction would gain enough.
+    gainful_since: Mutex<Option<Instant>>,
     /// The snapshot that the service reads.
     base: Mutex<Weak<RwLock<Records>>>,
 }
@@ -64,8 +69,16 @@ impl Database {
         let file = File { volume: Arc::clone(&volume), runtime: runtime.clone(), unsynced };
         let redb =
             redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?;
-        let (spare_bytes, settled_bytes, base) = Default::default();
-        let database = Self { redb: RwLock::new(redb), volume, runtime, spare_bytes, settled_bytes, base };
+        let (spare_bytes, settled_bytes, gainful_since, base) = Default::default();
+        let database = Self {
+            redb: RwLock::new(redb),
+            volume,
+            runtime,
+            spare_bytes,
+            settled_bytes,
+            gainful_since,
+            base,
+        };
         if length == 0 {
             database.write(&Changes::default())?;
             database.runtime.block_on(database.volume.on_database_created())?;
@@ -106,10 +119,24 @@ impl Database {
         self.write(changes)?;
         let spare = self.spare_bytes();
         let gained = spare.saturating_sub(self.settled_bytes.fetch_min(spare, Ordering::Relaxed));
-        if gained >= GAIN_BYTES_MIN && gained >= self.runtime.block_on(self.volume.used_bytes()) / GAIN_PART {
+        let is_gainful =
+            gained >= GAIN_BYTES_MIN && gained >= self.runtime.block_on(self.volume.used_bytes()) / GAIN_PART;
+        let is_due = is_gainful && self.is_compaction_due();
+        let since = self.gainful_since().filter(|_| !is_due).unwrap_or_else(Instant::now);
+        *self.gainful_since() = is_gainful.then_some(since);
+        if is_due {
             self.compact()?;
         }
         self.base()
+    }
+
+    fn gainful_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.gainful_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the next commit may compact the file.
+    pub fn is_compaction_due(&self) -> bool {
+        self.gainful_since().is_some_and(|since| since.elapsed() >= GAIN_WAIT)
     }
 
     fn write(&self, changes: &Changes) -> Result<(), Failure> {
@@ -153,7 +180,7 @@ impl Database {
         *base.write().unwrap_or_else(PoisonError::into_inner) = Records::Copied(copy);
         let before = self.runtime.block_on(self.volume.used_bytes());
         match self.redb.write().unwrap_or_else(PoisonError::into_inner).compact() {
-            // A check reads the database. The next commit tries again.
+            // A check reads the database. A later commit tries again.
             Err(CompactionError::TransactionInProgress) => return Ok(()),
             result => drop(result.map_err(failed)?),
         }

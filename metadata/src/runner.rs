@@ -239,6 +239,9 @@ impl Driver {
             woken = Instant::now();
             service.set_budget(self.volume.budget_bytes(self.database.spare_bytes()));
             service.set_level(self.surroundings.link.level());
+            if self.database.is_compaction_due() {
+                service.want_checkpoint();
+            }
             let catalog = self.surroundings.link.catalog();
             if std::mem::replace(&mut version, catalog.version) != catalog.version {
                 service

@@ -106,6 +106,7 @@ pub struct Service<C> {
     probe_sent: Option<Duration>,
     /// The time of the last checkpoint, and its place in the log.
     checkpoint: (Duration, u64),
+    is_checkpoint_wanted: bool,
     budget_bytes: u64,
     runs: BTreeMap<u32, u64>,
     level: FeatureLevel,
@@ -146,6 +147,7 @@ impl<C> Service<C> {
             log_sent: now,
             probe_sent: None,
             checkpoint: (now, checkpoint.log_offset),
+            is_checkpoint_wanted: false,
             budget_bytes: u64::MAX,
             runs: BTreeMap::new(),
             level: FeatureLevel::FIRST,
@@ -296,6 +298,11 @@ impl<C> Service<C> {
         self.lease_end = self.lease_end.max(self.probe_sent.take().expect("a probe is in flight") + LEASE);
     }
 
+    /// Asks for a checkpoint even without changes, unless one is being written. The database has work of its own.
+    pub const fn want_checkpoint(&mut self) {
+        self.is_checkpoint_wanted = true;
+    }
+
     /// The last `Action::Checkpoint` has succeeded, and `base` shows it.
     pub fn on_checkpoint(&mut self, base: Box<dyn Base>) {
         self.tables.on_checkpoint(base);
@@ -351,7 +358,7 @@ impl<C> Service<C> {
         let is_tight = self.budget_bytes != 0 && self.log.pending_bytes() >= self.budget_bytes / 2;
         let is_old = now >= self.checkpoint.0 + CHECKPOINT_INTERVAL;
         let is_due = self.log.is_crowded() || self.log.is_needed() && (is_tight || is_old);
-        if is_due && !self.tables.is_frozen() {
+        if (std::mem::take(&mut self.is_checkpoint_wanted) || is_due) && !self.tables.is_frozen() {
             self.checkpoint = (now, self.log.end());
             self.actions.push(Action::Checkpoint(self.tables.freeze(self.log.end())));
             if Mutation::LogFreedEarly.is_on() {
