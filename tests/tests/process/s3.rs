@@ -179,7 +179,8 @@ fn a_slow_download_outlasts_the_wait_for_a_silent_client() {
 
 #[test]
 fn locks_quotas_forms_encryption_notifications_and_syncs_work() {
-    let options = NodeOptions { file_size: "512MiB".to_owned(), ..NodeOptions::default() };
+    let configure = |config: &mut Value, _: &Path| config["storage"]["key_command"] = json!("printf %032d 1");
+    let options = NodeOptions { file_size: "512MiB".to_owned(), configure, ..NodeOptions::default() };
     let cluster = Cluster::start_with(3, options).unwrap();
     cluster.run("bucket create vault --store vault").unwrap();
     let volumes =

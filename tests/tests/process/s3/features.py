@@ -106,6 +106,18 @@ class Features(OwnBuckets):
             self.assertTrue(self.read(Key="up/b c.txt") == data)
         self.assertEqual(post(self.bucket, {"key": "a"}, b"12").outcome, (403, "AccessDenied"))
 
+    def test_encryption_needs_an_encrypted_policy(self):
+        """The devices are encrypted, but only a policy keeps the data on such devices."""
+        self.refused("NotImplemented", s3.put_object, **self.at, ServerSideEncryption="AES256")
+        cli("policy", "create", "secret", "--encrypted")
+        cli("bucket", "create", "secret", "--policy", "secret")
+        at, rule = {"Bucket": "secret", "Key": "a"}, {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
+        NODES[1].put_object(**at, ServerSideEncryption="AES256")
+        s3.put_bucket_encryption(Bucket="secret", ServerSideEncryptionConfiguration={"Rules": [rule]})
+        self.assertEqual([s3.put_object(**at)["ServerSideEncryption"], s3.head_object(**at)["ServerSideEncryption"]], ["AES256"] * 2)
+        cli("bucket", "set", "secret", "--policy", "default")
+        self.until(lambda: send("PUT", "/secret/a").status == 501, "a plain bucket takes puts that must be encrypted")
+
     def test_keys_of_the_client(self):
         key, other = ({"SSECustomerAlgorithm": "AES256", "SSECustomerKey": letter * 32} for letter in "ab")
         for size in [5, 17 * MIB + 5]:
