@@ -12,9 +12,9 @@ pub const SEND_WAIT: Duration = Duration::from_secs(60);
 pub const COPY_SILENT_MAX: Duration = Duration::from_secs(15);
 /// Interval of the blanks that keep the connection of a long copy alive.
 pub const COPY_BLANK_INTERVAL: Duration = Duration::from_secs(5);
-/// Longest wait for a share of memory. It outlasts the shares of stalled uploads.
+/// Longest wait for the memory of a document or signed chunk. It outlasts the shares of stalled clients.
 pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// A client that takes longer to fill its share of memory is slow. It then keeps only what it has sent.
+/// A client that takes longer to fill its share of memory is slow. It then holds memory only for the bytes that it has sent.
 pub const FILL_WAIT: Duration = Duration::from_secs(1);
 /// Largest difference between the time of a signature and the node's clock.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(900);

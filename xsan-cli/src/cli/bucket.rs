@@ -78,7 +78,7 @@ pub enum BucketCommand {
         #[arg(long, conflicts_with = "Rules")]
         related: bool,
     },
-    /// Copy the objects of a bucket on another S3 server. A repetition copies only what is missing or was put again
+    /// Copy the objects of a bucket on another S3 server. A repetition copies only new and replaced objects
     #[command(
         after_help = "Example:\n  xsan-cli bucket sync s3://old-bucket photos --endpoint https://minio.example.org:9000\n\n\
         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY name a key of that server. The command copies the current versions,\n\
