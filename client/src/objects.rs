@@ -7,6 +7,7 @@
 //! - A download returns the bytes of one value, or an error.
 //! - A call ends after `Options::deadline` without progress. A transfer that progresses has no time limit.
 
+mod backup;
 mod download;
 mod error;
 mod file_system;

@@ -1,5 +1,6 @@
 //! The service `Objects`, through which the SDK and xsan-cli use buckets. `files` has the service `Files`.
 
+mod backup;
 mod files;
 mod put;
 mod visitor;
@@ -15,7 +16,7 @@ use xsan_meta_core::proto::{
     Configure, Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value,
     Versioning,
 };
-use xsan_meta_gateway::Gateway;
+use xsan_meta_gateway::{Gateway, Reader};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::objects_server::Objects;
@@ -82,6 +83,23 @@ fn info(key: String, entry: &Entry, own: Option<&Value>) -> ObjectInfo {
     }
 }
 
+/// The replies to a get: the head, and then the data from `offset` on.
+fn replies(
+    object: &str,
+    head: GetObjectReply,
+    reader: &Reader,
+    offset: u64,
+) -> Result<BoxStream<GetObjectReply>, Refusal> {
+    let size_bytes = reader.value().size_bytes;
+    if offset > size_bytes {
+        let reason = format!("it has {size_bytes} bytes, so offset {offset} does not exist");
+        return Err(Refusal::because(Code::InvalidArgument, object, reason));
+    }
+    let data =
+        reader.read(offset..size_bytes).map_ok(|data| GetObjectReply { data, ..GetObjectReply::default() });
+    Ok(stream::iter([Ok(head)]).chain(data.map_err(status)).boxed())
+}
+
 impl Api {
     fn visitor<T>(&self, request: &Request<T>) -> Result<Visitor, Status> {
         Visitor::of(request, &self.audit)
@@ -94,7 +112,10 @@ impl Api {
     }
 
     async fn get(&self, request: proto::GetObjectRequest) -> Result<BoxStream<GetObjectReply>, Refusal> {
-        let proto::GetObjectRequest { bucket, key, version, offset } = request;
+        if !request.record.is_empty() {
+            return backup::read(&self.gateway, request).await;
+        }
+        let proto::GetObjectRequest { bucket, key, version, offset, .. } = request;
         let object = object(&bucket, &key);
         let sibling = seen(&object, &Vec::from_iter((!version.is_empty()).then_some(version)))?;
         let reader = self
@@ -106,20 +127,13 @@ impl Api {
         let (value, entry) = (reader.value(), reader.found.entry.clone().unwrap_or_default());
         let sibling = entry.siblings.iter().position(|sibling| sibling.id == value.id);
         let sibling = sibling.ok_or_else(|| Refusal::new(Code::ObjectNotFound, &object))? as u32;
-        if offset > value.size_bytes {
-            let reason = format!("it has {} bytes, so offset {offset} does not exist", value.size_bytes);
-            return Err(Refusal::because(Code::InvalidArgument, object, reason));
-        }
         if value.attributes.as_ref().is_some_and(|attributes| attributes.sealing.is_some()) {
             let reason = "it is encrypted with a key of its client; read it through S3, with that key";
             return Err(Refusal::because(Code::InvalidArgument, object, reason));
         }
         let head =
             GetObjectReply { info: Some(info(key, &entry, None)), sibling, ..GetObjectReply::default() };
-        let data = reader
-            .read(offset..value.size_bytes)
-            .map_ok(|data| GetObjectReply { data, ..GetObjectReply::default() });
-        Ok(stream::iter([Ok(head)]).chain(data.map_err(status)).boxed())
+        replies(&object, head, &reader, offset)
     }
 
     async fn describe(
@@ -214,7 +228,45 @@ impl Api {
 #[tonic::async_trait]
 impl Objects for Api {
     async fn put_object(&self, request: Request<Streaming<proto::PutObjectRequest>>) -> Answer<ObjectInfo> {
-        answer(put::run(&self.gateway, &self.visitor(&request)?, request.into_inner())).await
+        answer(put::run(&self.gateway, &self.visitor(&request)?, request.into_inner(), false)).await
+    }
+
+    async fn restore_value(
+        &self,
+        request: Request<Streaming<proto::PutObjectRequest>>,
+    ) -> Answer<ObjectInfo> {
+        answer(put::run(&self.gateway, &self.visitor(&request)?, request.into_inner(), true)).await
+    }
+
+    async fn save_bucket(
+        &self,
+        request: Request<proto::DescribeBucketRequest>,
+    ) -> Answer<proto::SavedBucket> {
+        answer(backup::save(&self.gateway, &self.admit(request, "bucket", |r| &r.name)?.name)).await
+    }
+
+    async fn mark_bucket(&self, request: Request<proto::MarkBucketRequest>) -> Answer<proto::SavedBucket> {
+        answer(backup::mark(&self.gateway, self.admit(request, "bucket", |r| &r.name)?)).await
+    }
+
+    async fn list_values(
+        &self,
+        request: Request<proto::ListValuesRequest>,
+    ) -> Answer<proto::ListValuesReply> {
+        answer(backup::list(&self.gateway, self.admit(request, "bucket", |r| &r.bucket)?)).await
+    }
+
+    async fn restore_bucket(
+        &self,
+        request: Request<proto::RestoreBucketRequest>,
+    ) -> Answer<proto::BucketUsage> {
+        let (visitor, request) = (self.visitor(&request)?, request.into_inner());
+        let text = format!("name: {:?}, with_rules: {}", request.name, request.with_rules);
+        let restore = async {
+            backup::restore_settings(&self.gateway, &request).await?;
+            self.usage(&request.name).await
+        };
+        answer(visitor.audited(&text, restore)).await
     }
 
     async fn get_object(

@@ -84,9 +84,10 @@ rules! {
     }
     Objects {
         User other: DescribeBucket ListServices DescribeFileSystem;
-        Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject;
+        Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject SaveBucket MarkBucket ListValues;
         Tenant changes: DeleteBucket;
-        Operator changes: ChangeBucket;
+        Operator other: RestoreValue;
+        Operator changes: ChangeBucket RestoreBucket;
     }
     Files {
         Tenant other: IdentifyFileSystem DescribeFile ListDirectory GetFile PutFile SettlePut MakeDirectory

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tonic::{Status, Streaming};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{GetObjectReply, GetObjectRequest, ObjectInfo, Sibling};
+use xsan_protocol::proto::{GetObjectReply, GetObjectRequest, ObjectInfo, SavedValue, Sibling};
 
 use super::gateways::{Attempts, Gateways, Service, Target};
 use super::{Bucket, ObjectError};
@@ -41,6 +41,8 @@ pub struct Download {
     sibling: Sibling,
     /// The next byte that the caller gets.
     offset: u64,
+    /// Of a `SavedValue`.
+    record: Vec<u8>,
     call: Call,
 }
 
@@ -50,6 +52,7 @@ struct Call {
     replies: Streaming<GetObjectReply>,
     /// Data of the first message that the caller has not taken.
     data: Bytes,
+    layout: Vec<u8>,
 }
 
 impl fmt::Debug for Download {
@@ -70,13 +73,28 @@ impl Bucket {
     /// # Errors
     /// 351 `ObjectNotFound`: the key does not exist. 361 `VersionNotFound`: that sibling was replaced.
     pub async fn get_stream(&self, key: &str, options: &GetOptions) -> Result<Download, ObjectError> {
-        let object = self.check(Some(key))?;
         let GetOptions { version, offset } = options.clone();
-        let request = GetObjectRequest { bucket: self.name.clone(), key: key.to_owned(), version, offset };
+        self.download(GetObjectRequest { key: key.to_owned(), version, offset, ..Default::default() }).await
+    }
+
+    /// Begins to read a value of [`Bucket::list_values`] as it is stored. Fails with 361 if it was deleted since.
+    pub async fn get_saved(&self, value: &SavedValue) -> Result<Download, ObjectError> {
+        self.download(GetObjectRequest {
+            key: value.key.clone(),
+            record: value.record.clone(),
+            ..Default::default()
+        })
+        .await
+    }
+
+    async fn download(&self, request: GetObjectRequest) -> Result<Download, ObjectError> {
+        let object = self.check(Some(&request.key))?;
+        let request = GetObjectRequest { bucket: self.name.clone(), ..request };
         let gateways = &*self.client.gateways;
         match begin(gateways, &mut Attempts::new(gateways, Target::Bucket(&self.name)), &request).await {
             Ok((call, info, sibling)) => {
-                Ok(Download { bucket: self.clone(), object, info, sibling, offset, call })
+                let GetObjectRequest { offset, record, .. } = request;
+                Ok(Download { bucket: self.clone(), object, info, sibling, offset, record, call })
             }
             Err(source) => Err(ObjectError::Cluster { object, source }),
         }
@@ -108,7 +126,7 @@ async fn first_reply(
     let info = first.info.unwrap_or_default();
     let sibling = info.siblings.get(first.sibling as usize).cloned();
     let sibling = sibling.ok_or_else(|| Status::data_loss("the description is missing"))?;
-    Ok((Call { address, replies, data: first.data }, info, sibling))
+    Ok((Call { address, replies, data: first.data, layout: first.layout }, info, sibling))
 }
 
 impl Call {
@@ -132,6 +150,11 @@ impl Download {
     /// The sibling that the data belongs to.
     pub const fn sibling(&self) -> &Sibling {
         &self.sibling
+    }
+
+    /// After [`Bucket::get_saved`]: the description of the value's parts, which its restore needs.
+    pub fn layout(&self) -> &[u8] {
+        &self.call.layout
     }
 
     /// Returns the next chunk, or `None` after the last byte.
@@ -162,6 +185,7 @@ impl Download {
                 key: self.info.key.clone(),
                 version: self.sibling.version.clone(),
                 offset: self.offset,
+                record: self.record.clone(),
             };
             let (call, _, sibling) = begin(gateways, &mut attempts, &request).await?;
             // A bucket that was deleted and created again has the same versions for other values.

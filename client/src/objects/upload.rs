@@ -58,7 +58,7 @@ impl Bucket {
         data: impl Into<Bytes>,
         options: &PutOptions,
     ) -> Result<ObjectInfo, ObjectError> {
-        self.upload(key, Memory { data: data.into(), position: 0 }, options, None).await
+        self.upload(key, Memory { data: data.into(), position: 0 }, options, PutHead::default()).await
     }
 
     /// Like [`Bucket::put`], with the data of a file or a similar reader, from its position to its end.
@@ -73,7 +73,7 @@ impl Bucket {
         let object = self.check(Some(key))?;
         let source = Seekable::new(reader).await;
         let source = source.map_err(|source| ObjectError::Io { object, source, uncertain: false })?;
-        self.upload(key, source, options, None).await
+        self.upload(key, source, options, PutHead::default()).await
     }
 
     /// Like [`Bucket::put`], with data that can be read only once.
@@ -85,7 +85,7 @@ impl Bucket {
         reader: impl AsyncRead + Unpin,
         options: &PutOptions,
     ) -> Result<ObjectInfo, ObjectError> {
-        self.upload(key, Stream::new(reader), options, None).await
+        self.upload(key, Stream::new(reader), options, PutHead::default()).await
     }
 
     /// Like [`Bucket::put_stream`], for an object of another S3 server. Below feature level 6, `metadata` is lost.
@@ -96,15 +96,22 @@ impl Bucket {
         metadata: S3Metadata,
         options: &PutOptions,
     ) -> Result<ObjectInfo, ObjectError> {
-        self.upload(key, Stream::new(reader), options, Some(metadata)).await
+        self.upload(
+            key,
+            Stream::new(reader),
+            options,
+            PutHead { metadata: Some(metadata), ..PutHead::default() },
+        )
+        .await
     }
 
-    async fn upload(
+    /// `head` has the fields that only some puts need.
+    pub(super) async fn upload(
         &self,
         key: &str,
         mut source: impl Source,
         options: &PutOptions,
-        metadata: Option<S3Metadata>,
+        head: PutHead,
     ) -> Result<ObjectInfo, ObjectError> {
         let object = self.check(Some(key))?;
         let head = PutHead {
@@ -115,7 +122,7 @@ impl Bucket {
             content_type: options.content_type.clone(),
             request: request_number(),
             size_bytes: source.size_bytes(),
-            metadata,
+            ..head
         };
         if head.size_bytes.is_some_and(|size_bytes| size_bytes > OBJECT_BYTES_MAX) {
             return Err(ObjectError::refused(Code::ObjectTooLarge, &object, ""));
@@ -195,7 +202,12 @@ impl Attempt<'_> {
         source: &mut impl Source,
     ) -> Result<ObjectInfo, Stop> {
         let (messages, receiver) = mpsc::channel(4);
-        let reply = pin!(service.put_object(ReceiverStream::new(receiver)));
+        let reply = pin!(async {
+            match head.restored {
+                Some(_) => service.restore_value(ReceiverStream::new(receiver)).await,
+                None => service.put_object(ReceiverStream::new(receiver)).await,
+            }
+        });
         let stall_max = self.stall_max;
         let feed = async {
             self.feed(messages, head, source).await?;

@@ -1,12 +1,15 @@
-//! Incremental backups of volumes and file systems in a directory or an S3 bucket.
+//! Incremental backups of volumes, file systems and buckets in a directory or an S3 bucket.
 //!
 //! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point.
 //! - `identity` decides whether a place has the right repository, and `prune` which points expire.
-//! - `create` and `restore` move the data. `source` shows them a file system like a volume, and `files` has its format.
+//! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
+//! - `files` and `buckets` have the formats of those, on top of `chunks`.
 //!
-//! `NAME:` means a file system wherever a volume can be named.
+//! `NAME:` means a file system wherever a volume can be named, and `NAME/` a bucket.
 
+mod buckets;
+mod chunks;
 mod create;
 mod error;
 mod files;
@@ -28,13 +31,14 @@ use point::Point;
 pub use repository::Place;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use s3::{S3Keys, S3Settings};
+pub use source::SourceKind;
 
-/// One saved state of a volume or file system.
+/// One saved state of a volume, file system or bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PointInfo {
-    /// That of a file system ends with a colon.
+    /// That of a file system ends with a colon, and that of a bucket with a slash.
     pub volume: String,
-    pub is_file_system: bool,
+    pub kind: SourceKind,
     /// All points of one backup have the same.
     pub id: String,
     /// The point that the changes build on. `None`: it has all data.
@@ -55,7 +59,7 @@ impl PointInfo {
     fn of(point: &Point) -> Self {
         Self {
             volume: point.volume.clone(),
-            is_file_system: point.tree_part.is_some(),
+            kind: SourceKind::of(&point.volume),
             id: point.id.clone(),
             base: point.base.clone(),
             created_unix_ms: point.created_unix_ms,

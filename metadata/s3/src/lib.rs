@@ -27,6 +27,7 @@ mod lock;
 mod memory;
 pub mod publicity;
 mod request;
+pub mod restore;
 mod settings;
 mod wire;
 

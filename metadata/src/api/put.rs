@@ -1,4 +1,6 @@
 //! A put of the SDK. A value that is too large for one part becomes an upload in parts, as in S3.
+//!
+//! A restored value gets the parts of its original, because the cipher of sealed data starts again in each part.
 
 use bytes::Bytes;
 use md5::{Digest, Md5};
@@ -6,7 +8,7 @@ use tonic::Streaming;
 use xsan_meta_core::limits::PARTS_MAX;
 use xsan_meta_core::proto::complete_upload::NamedPart;
 use xsan_meta_core::proto::{
-    AbortUpload, Attributes, BeginUpload, CompleteUpload, Condition, Refusal, Rule, Stored, Tag,
+    AbortUpload, Attributes, BeginUpload, CompleteUpload, Condition, Part, Refusal, Rule, Stored, Tag,
 };
 use xsan_meta_gateway::{Bucket, Content, Gateway, Writer};
 use xsan_protocol::error::Code;
@@ -15,6 +17,7 @@ use xsan_protocol::objects::{is_object_header, is_plain_etag, key_problem};
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{ObjectInfo, PutHead, PutObjectRequest};
 
+use super::backup::{self, Saved};
 use super::{CONTENT_TYPE, Visitor, info, object, seen};
 
 const PART_BYTES: u64 = 1 << 30;
@@ -48,6 +51,7 @@ pub async fn run(
     gateway: &Gateway,
     visitor: &Visitor,
     mut messages: Streaming<PutObjectRequest>,
+    is_restore: bool,
 ) -> Result<ObjectInfo, Refusal> {
     let mut next = async || messages.message().await.ok().flatten().and_then(|message| message.body);
     let Some(Body::Head(head)) = next().await else {
@@ -58,19 +62,32 @@ pub async fn run(
     check(&head, &object)?;
     // A write that names no version has seen none.
     let seen = Some(seen(&object, &head.seen)?.unwrap_or_default());
+    let absent = || Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() };
     let condition = head.metadata.as_ref().map(|all| match all.replaced_etag.as_str() {
-        "" => Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() },
+        "" => absent(),
         etag => Condition { if_match: vec![etag.to_owned()], ..Condition::default() },
     });
-    let rule = Rule { seen, request: head.request, condition, ..Rule::default() };
-    let mut put = Put::new(gateway.bucket(&head.bucket).await?, head);
+    let (mut rule, mut saved) = (Rule { seen, request: head.request, condition, ..Rule::default() }, None);
+    if let Some(restored) = head.restored.as_ref().filter(|_| is_restore) {
+        let value = &saved.insert(Saved::decode(&object, restored)?).value;
+        rule.restored_unix_ms = Some(value.modified_unix_ms);
+        rule.condition = (restored.is_first && !value.is_delete_marker).then(absent);
+    }
+    let mut put = Put::new(gateway.bucket(&head.bucket).await?, head, saved);
     loop {
         match next().await {
-            Some(Body::Data(data)) if put.size_bytes + data.len() as u64 <= OBJECT_BYTES_MAX => {
+            Some(Body::Data(data))
+                if put.size_bytes + data.len() as u64 <= put.saved_bytes().unwrap_or(OBJECT_BYTES_MAX) =>
+            {
                 put.push(data).await?
             }
             Some(Body::Data(_)) => return Err(Refusal::new(Code::ObjectTooLarge, object)),
-            Some(Body::End(end)) if end.size_bytes == put.size_bytes => break,
+            Some(Body::End(end))
+                if put.size_bytes == end.size_bytes
+                    && put.saved_bytes().is_none_or(|all| all == end.size_bytes) =>
+            {
+                break;
+            }
             _ => {
                 return Err(Refusal::because(
                     Code::InvalidArgument,
@@ -86,6 +103,11 @@ pub async fn run(
 
 fn hex(digest: &[u8]) -> String {
     hex_simd::encode_to_string(digest, hex_simd::AsciiCase::Lower)
+}
+
+/// The size of a full part.
+fn part_bytes(saved: Option<&Saved>, index: usize) -> u64 {
+    saved.and_then(|saved| saved.parts.get(index)).map_or(PART_BYTES, |part| part.size_bytes)
 }
 
 struct Put {
@@ -104,6 +126,7 @@ struct Put {
     parts: Vec<NamedPart>,
     /// Of the digests of the parts.
     digests: Md5,
+    saved: Option<Saved>,
 }
 
 impl Drop for Put {
@@ -117,22 +140,29 @@ impl Drop for Put {
 }
 
 impl Put {
-    fn new(bucket: Bucket, head: PutHead) -> Self {
+    fn new(bucket: Bucket, head: PutHead, saved: Option<Saved>) -> Self {
         let headers = (!head.content_type.is_empty()).then(|| (CONTENT_TYPE.to_owned(), head.content_type));
         let metadata = head.metadata.unwrap_or_default();
         let mut tags = Vec::from_iter(metadata.tags.into_iter().map(|(key, value)| Tag { key, value }));
         tags.sort_by(|a, b| a.key.cmp(&b.key));
+        let (attributes, etag) = match &saved {
+            Some(Saved { value, .. }) => (value.attributes.clone().unwrap_or_default(), value.etag.clone()),
+            None => {
+                let headers = metadata.headers.into_iter().chain(headers).collect();
+                (
+                    Attributes { headers, tags, client_id: head.client_id, ..Attributes::default() },
+                    metadata.etag,
+                )
+            }
+        };
+        let first_bytes = part_bytes(saved.as_ref(), 0);
         Self {
-            etag: Some(metadata.etag).filter(|etag| !etag.is_empty()),
-            writer: bucket.writer(head.size_bytes.map(|bytes| bytes.min(PART_BYTES))),
+            etag: Some(etag).filter(|etag| !etag.is_empty()),
+            writer: bucket.writer(head.size_bytes.map(|bytes| bytes.min(first_bytes))),
             bucket,
             key: head.key,
-            attributes: Attributes {
-                headers: metadata.headers.into_iter().chain(headers).collect(),
-                tags,
-                client_id: head.client_id,
-                ..Attributes::default()
-            },
+            attributes,
+            saved,
             expected_bytes: head.size_bytes,
             size_bytes: 0,
             digest: Md5::new(),
@@ -142,12 +172,22 @@ impl Put {
         }
     }
 
+    fn saved_bytes(&self) -> Option<u64> {
+        self.saved.as_ref().map(|saved| saved.value.size_bytes)
+    }
+
+    fn saved_part(&self) -> Option<&Part> {
+        self.saved.as_ref()?.parts.get(self.parts.len())
+    }
+
     async fn push(&mut self, mut data: Bytes) -> Result<(), Refusal> {
         while !data.is_empty() {
-            if self.writer.size_bytes() == PART_BYTES {
+            let room = part_bytes(self.saved.as_ref(), self.parts.len()) - self.writer.size_bytes();
+            if room == 0 {
                 self.store_part().await?;
+                continue;
             }
-            let piece = data.split_to(data.len().min((PART_BYTES - self.writer.size_bytes()) as usize));
+            let piece = data.split_to(data.len().min(room as usize));
             self.digest.update(&piece);
             self.size_bytes += piece.len() as u64;
             self.writer.push(piece).await?;
@@ -157,13 +197,17 @@ impl Put {
 
     /// Ends the present part, and begins the next one.
     async fn end_content(&mut self) -> Result<Content, Refusal> {
+        let next_bytes = part_bytes(self.saved.as_ref(), self.parts.len() + 1);
         let next = self
             .bucket
-            .writer(self.expected_bytes.map(|all| all.saturating_sub(self.size_bytes).min(PART_BYTES)));
+            .writer(self.expected_bytes.map(|all| all.saturating_sub(self.size_bytes).min(next_bytes)));
         let mut content = std::mem::replace(&mut self.writer, next).finish().await?;
         let digest = self.digest.finalize_reset();
         self.digests.update(digest);
         content.etag = hex(&digest);
+        if let Some(part) = self.saved_part() {
+            (content.checksum, content.nonce) = (part.checksum.clone(), part.nonce);
+        }
         Ok(content)
     }
 
@@ -176,18 +220,28 @@ impl Put {
                 *self.upload.insert(self.bucket.call(begin).await?.id)
             }
         };
-        let (number, content) = (self.parts.len() as u32 + 1, self.end_content().await?);
+        let number = self.saved_part().map_or(self.parts.len() as u32 + 1, |part| part.number);
+        let content = self.end_content().await?;
         self.parts.push(NamedPart { number, etag: content.etag.clone() });
         self.bucket.put_part(self.key.clone(), upload, number, content).await.map(|()| upload)
     }
 
     async fn finish(&mut self, rule: Rule) -> Result<Stored, Refusal> {
-        if self.upload.is_none() {
+        let original = self.saved.as_ref().map(|saved| saved.value.clone()).unwrap_or_default();
+        if original.is_delete_marker {
+            return backup::delete(&self.bucket, self.key.clone(), None, rule)
+                .await
+                .map(|()| Stored::default());
+        } else if self.upload.is_none() && original.part_count == 0 {
             let mut content = self.end_content().await?;
-            content.etag = self.etag.take().unwrap_or(content.etag);
+            (content.etag, content.checksum) = (self.etag.take().unwrap_or(content.etag), original.checksum);
             return self.bucket.put(self.key.clone(), self.attributes.clone(), rule, content).await;
         }
-        let upload = self.store_part().await?;
+        let mut upload = self.store_part().await?;
+        // The last part of an original may be empty.
+        while self.saved_part().is_some() {
+            upload = self.store_part().await?;
+        }
         let (key, parts) = (self.key.clone(), std::mem::take(&mut self.parts));
         let etag = self
             .etag
@@ -195,7 +249,7 @@ impl Put {
             .unwrap_or_else(|| format!("{}-{}", hex(&self.digests.finalize_reset()), parts.len()));
         let stored = self
             .bucket
-            .call(CompleteUpload { key, upload, parts, etag, checksum: None, rule: Some(rule) })
+            .call(CompleteUpload { key, upload, parts, etag, checksum: original.checksum, rule: Some(rule) })
             .await?;
         self.upload = None;
         Ok(stored)

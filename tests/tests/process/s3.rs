@@ -193,6 +193,14 @@ fn locks_quotas_forms_encryption_notifications_and_syncs_work() {
 }
 
 #[test]
+fn backups_restore_buckets() {
+    let cluster =
+        Cluster::start_with(3, NodeOptions { file_size: "512MiB".to_owned(), ..NodeOptions::default() })
+            .unwrap();
+    Servers::start(&cluster).run_boto3("backups.Backups");
+}
+
+#[test]
 fn each_call_obeys_keys_tenants_and_policies() {
     let options =
         NodeOptions { file_size: "512MiB".to_owned(), security: Security::Secure, ..NodeOptions::default() };

@@ -17,20 +17,21 @@ use crate::failure::{Failure, Shown};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Copy the changes since the last backup of each volume or file system to a repository, while clients use them
+    /// Copy the changes since the last backup of each volume, file system or bucket to a repository, while clients use them
     #[command(
         after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
-        xsan-cli backup create home: --repository /mnt/backups\n  \
+        xsan-cli backup create home: photos/ --repository /mnt/backups\n  \
         xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
         All named volumes are saved at one point in time, and each file system at one of its own.\n\
-        Each keeps one snapshot, for its next backup.\n\
+        A bucket is saved key by key.\n\
+        Each volume and file system keeps one snapshot, for its next backup.\n\
         No point is deleted before all volumes are saved."
     )]
     Create(CreateOptions),
     /// List the points of a repository. It needs no cluster
     #[command(after_help = "Example:\n  xsan-cli backup list vm-1 --repository /mnt/backups")]
     List(Selection),
-    /// Make a new volume or file system from a point, in this cluster or another one
+    /// Make a new volume, file system or bucket from a point, in this cluster or another one
     #[command(after_help = "Examples:\n  xsan-cli backup restore vm-1 --repository /mnt/backups\n  \
         xsan-cli backup restore vm-1@20261121-043000-7c1e --name vm-1-old --repository /mnt/backups")]
     Restore(RestoreOptions),
@@ -58,7 +59,7 @@ impl From<Place> for backup::Place {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
-    /// Names of the volumes and file systems. NAME: always means a file system
+    /// Names of the volumes, file systems and buckets. NAME: always means a file system, and NAME/ a bucket
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
     #[command(flatten)]
@@ -87,7 +88,7 @@ pub struct CreateOptions {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Selection {
-    /// Only the points of this volume, or of FILE_SYSTEM:
+    /// Only the points of this volume, FILE_SYSTEM: or BUCKET/
     volume: Option<String>,
     #[command(flatten)]
     place: Place,
@@ -96,12 +97,15 @@ pub struct Selection {
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("policy", |arg| arg.help("Policy of the new volume [default: that of the saved volume]")))]
 pub struct RestoreOptions {
-    /// The volume or FILE_SYSTEM: in the repository, for its newest point, or VOLUME@POINT
+    /// The volume, FILE_SYSTEM: or BUCKET/ in the repository, for its newest point, or VOLUME@POINT
     #[arg(value_name = "VOLUME[@POINT]")]
     source: String,
-    /// Name of the new volume or file system [default: that in the repository]
+    /// Name of the new volume, file system or bucket [default: that in the repository]
     #[arg(long)]
     name: Option<String>,
+    /// Also give a bucket its access policy, ACLs, locks, expiry rules and notifications
+    #[arg(long)]
+    with_rules: bool,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
@@ -149,6 +153,7 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
         place: given.place.into(),
         name: given.name,
         properties: given.properties.into(),
+        with_rules: given.with_rules,
     };
     Ok(show::restored(&backup::restore(client, &monitor(), options).await?, as_json))
 }

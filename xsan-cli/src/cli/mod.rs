@@ -150,7 +150,7 @@ pub enum Command {
         #[command(subcommand)]
         command: snapshot::SnapshotCommand,
     },
-    /// Keep incremental backups of volumes in a directory or an S3 bucket, and restore them
+    /// Keep incremental backups of volumes, file systems and buckets in a directory or in S3, and restore them
     Backup {
         #[command(subcommand)]
         command: backup::BackupCommand,

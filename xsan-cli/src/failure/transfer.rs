@@ -57,7 +57,12 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
             "restore that point; or add --full once, to save the volume as it is".into()
         }
         BackupError::VolumeExists { .. } => "give the new volume another name with --name".into(),
-        BackupError::FileSystemExists { .. } => "give the new one another name with --name".into(),
+        BackupError::BucketIncomplete { mark, .. } => {
+            format!("repeat that restore with its point and options; or delete the object {mark} to keep the bucket as it is").into()
+        }
+        BackupError::PolicyNamesBucket { .. } => "leave out --name, or --with-rules".into(),
+        BackupError::RepositoryInside { .. } => "choose a repository outside this bucket".into(),
+        BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name".into(),
         BackupError::FileSystemIncomplete { mark, .. } => {
             format!("wait for it; else delete the file system, or remove /{mark} to keep it as it is").into()
         }

@@ -16,11 +16,12 @@ use xsan_client::{ChangesHead, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
+use super::chunks::Target;
 use super::error::{BackupError, Damage, Loss};
 use super::identity::{Identity, SnapshotName, new_point_id};
-use super::point::{Catalog, FILES_FORMAT, FORMAT, OwnValues, PartWriter, Point};
+use super::point::{BUCKET_FORMAT, Catalog, FILES_FORMAT, FORMAT, OwnValues, PartWriter, Point};
 use super::repository::{Place, Repository};
-use super::{PointInfo, files, source};
+use super::{PointInfo, SourceKind, buckets, files, source};
 use crate::diff::write_changes;
 use crate::error::{About, TransferError};
 use crate::job::{self, Job, unblocked};
@@ -32,7 +33,7 @@ const REPLICAS_USUAL: u32 = 2;
 
 #[derive(Clone)]
 pub struct CreateOptions {
-    /// Without a colon at its end, a name means a file system only if no volume has it.
+    /// `NAME:` is a file system, and `NAME/` a bucket. A bare name means those only if no volume has it.
     pub volumes: Vec<String>,
     pub place: Place,
     /// Copy all data, so that the new points need no earlier ones.
@@ -45,7 +46,7 @@ pub struct CreateOptions {
     pub adopt: bool,
     /// Begin a further repository, or use one that this cluster does not know. A schedule must not set it.
     pub new_repository: bool,
-    /// Holds the tree of a file system until its data is saved.
+    /// Holds the tree of a file system or bucket until its data is saved.
     pub temporary_directory: PathBuf,
 }
 
@@ -133,8 +134,8 @@ pub async fn create(
     unblocked(move || identity.write(&repository)).await?;
     let names = Vec::from_iter(volumes.iter().map(|volume| run.snapshot_name(volume)));
     if let Err(cause) = source::take_snapshots(client, &names).await {
-        let has_files = volumes.iter().any(|name| source::file_system(name).is_some());
-        if has_files || cause.code() == Code::SnapshotUnflushed {
+        let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
+        if has_others || cause.code() == Code::SnapshotUnflushed {
             for volume in volumes {
                 run.abandon(volume).await;
             }
@@ -233,14 +234,15 @@ impl<'a> Run<'a> {
             *name = source::in_use(client, monitor, name).await?;
         }
         let (repository, mut volumes) = (Repository::open(monitor, &options.place)?, Vec::new());
+        let mut snapshots = Vec::new();
         for volume in &options.volumes {
-            source::snapshots(client, volume).await?;
+            snapshots.extend(source::snapshots(client, volume).await?);
             volumes.extend(source::status(client, volume).await?.volume);
         }
         client.learn_addresses().await?;
         let cluster = client.cluster_status().await?.cluster_id;
-        let snapshots =
-            Vec::from_iter(source::all_snapshots(client).await?.iter().map(|one| entry(one).name));
+        snapshots.extend(source::all_snapshots(client).await?);
+        let snapshots = Vec::from_iter(snapshots.iter().map(|one| entry(one).name));
         let (reader, own, is_new) = (repository.clone(), cluster.clone(), options.new_repository);
         let monitor_copy = monitor.clone();
         let identity =
@@ -350,7 +352,11 @@ impl Run<'_> {
             ));
         }
         let point = Point {
-            format: if source::file_system(volume).is_some() { FILES_FORMAT } else { FORMAT },
+            format: match SourceKind::of(volume) {
+                SourceKind::Volume => FORMAT,
+                SourceKind::FileSystem => FILES_FORMAT,
+                SourceKind::Bucket => BUCKET_FORMAT,
+            },
             volume: volume.to_owned(),
             volume_created_unix_ms,
             cluster: Some(self.cluster.clone()),
@@ -384,21 +390,18 @@ impl Run<'_> {
             content_id: id(own.content_id),
             ..point
         };
-        let point = match source::file_system(volume) {
-            Some(_) => {
-                let base = point.base.as_ref().and_then(|id| catalog.whole_chain(catalog.find(volume, id)?));
-                files::save(
-                    self.client,
-                    self.monitor,
-                    &source::in_cluster(&name),
-                    &self.repository,
-                    point,
-                    base.unwrap_or_default(),
-                    &self.options.temporary_directory,
-                )
-                .await?
+        let target = |point: Point| {
+            let chain = point.base.as_ref().and_then(|id| catalog.whole_chain(catalog.find(volume, id)?));
+            let (monitor, repository, temporary_directory) =
+                (self.monitor, &self.repository, self.options.temporary_directory.as_path());
+            Target { monitor, repository, point, chain: chain.unwrap_or_default(), temporary_directory }
+        };
+        let point = match (source::file_system(volume), source::bucket(volume)) {
+            (Some(_), _) => files::save(self.client, &source::in_cluster(&name), target(point)).await?,
+            (_, Some(bucket)) => {
+                buckets::save(self.client, bucket, &self.identity.file(), target(point)).await?
             }
-            None => self.copy_changes(point, own, base).await?,
+            _ => self.copy_changes(point, own, base).await?,
         };
         let (repository, identity) = (self.repository.clone(), self.identity.clone());
         let point = unblocked(move || {

@@ -5,7 +5,7 @@ use std::io;
 use xsan_client::ChangesError;
 use xsan_protocol::error::Code;
 
-use super::source::describe;
+use super::source::{SourceKind, describe};
 
 /// The cluster or the options do not allow a backup or a restore.
 #[derive(Debug, thiserror::Error)]
@@ -24,8 +24,21 @@ pub enum BackupError {
     /// `mark` is the file in its root that says so.
     #[error("file system {name}: its restore is running, or was killed")]
     FileSystemIncomplete { name: String, mark: String },
-    #[error("file system {name}: only --policy decides about the properties of a file system")]
-    FileSystemProperties { name: String },
+    #[error("{noun} {name}: only --policy decides about the properties of a {noun}", noun = kind.noun())]
+    OnlyPolicy { kind: SourceKind, name: String },
+    #[error("{}: --with-rules is only for buckets", describe(volume))]
+    OnlyForBuckets { volume: String },
+    #[error("bucket {name}: it exists, and a restore never replaces a bucket")]
+    BucketExists { name: String },
+    /// `mark` is the key that says so.
+    #[error("bucket {name}: a restore of it is running, or has failed")]
+    BucketIncomplete { name: String, mark: String },
+    #[error("bucket {name}: the saved access policy names the saved bucket")]
+    PolicyNamesBucket { name: String },
+    #[error("bucket {name}: it holds the repository, so its backup would copy itself")]
+    RepositoryInside { name: String },
+    #[error("bucket {name}: clients replace object {key:?} faster than the backup can open it")]
+    KeyRestless { name: String, key: String },
     #[error("policy {policy}: it does not exist")]
     PolicyMissing { policy: String },
     #[error("policy {policy}: {} had it, and this cluster lacks it", describe(volume))]
@@ -35,14 +48,19 @@ pub enum BackupError {
 impl BackupError {
     pub const fn code(&self) -> Code {
         match self {
-            Self::PlaceInvalid | Self::FileSystemProperties { .. } => Code::InvalidArgument,
+            Self::PlaceInvalid
+            | Self::OnlyPolicy { .. }
+            | Self::OnlyForBuckets { .. }
+            | Self::PolicyNamesBucket { .. }
+            | Self::RepositoryInside { .. } => Code::InvalidArgument,
+            Self::KeyRestless { .. } => Code::Busy,
             Self::SnapshotDeleted { .. } | Self::PolicyMissing { .. } | Self::SavedPolicyMissing { .. } => {
                 Code::NotFound
             }
             Self::LostData { .. } => Code::ContentDiffers,
             Self::VolumeExists { .. } => Code::VolumeExists,
-            Self::FileSystemExists { .. } => Code::AlreadyExists,
-            Self::FileSystemIncomplete { .. } => Code::VolumeIncomplete,
+            Self::FileSystemExists { .. } | Self::BucketExists { .. } => Code::AlreadyExists,
+            Self::FileSystemIncomplete { .. } | Self::BucketIncomplete { .. } => Code::VolumeIncomplete,
         }
     }
 
@@ -50,11 +68,17 @@ impl BackupError {
         match self {
             Self::PlaceInvalid => "--repository".to_owned(),
             Self::SnapshotDeleted { snapshot } => format!("snapshot {snapshot}"),
-            Self::LostData { volume, .. } => describe(volume),
+            Self::LostData { volume, .. } | Self::OnlyForBuckets { volume } => describe(volume),
             Self::VolumeExists { volume } => format!("volume {volume}"),
-            Self::FileSystemExists { name }
-            | Self::FileSystemIncomplete { name, .. }
-            | Self::FileSystemProperties { name } => format!("file system {name}"),
+            Self::FileSystemExists { name } | Self::FileSystemIncomplete { name, .. } => {
+                format!("file system {name}")
+            }
+            Self::OnlyPolicy { kind, name } => format!("{} {name}", kind.noun()),
+            Self::BucketExists { name }
+            | Self::BucketIncomplete { name, .. }
+            | Self::PolicyNamesBucket { name }
+            | Self::RepositoryInside { name }
+            | Self::KeyRestless { name, .. } => format!("bucket {name}"),
             Self::PolicyMissing { policy } | Self::SavedPolicyMissing { policy, .. } => {
                 format!("policy {policy}")
             }

@@ -1,19 +1,10 @@
-//! The point of a file system: the chunks of its files that have changed, and then its whole tree.
+//! The point of a file system. `chunks` has its form.
 //!
-//! ```text
-//! parts before `tree_part`   chunks of files, back to back. None lies in two parts
-//! the other parts            one `Entry` for each name, in Protocol Buffers, each behind its length as a varint.
-//!                            None lies in two parts. The root is first, and a directory is before its content
-//! ```
-//!
-//! A chunk names its place in this point, or in one that this builds on. So a restore reads one tree, and no stale data.
-//!
-//! Rejected: copies of the two volumes. They would carry a damaged database along, and tie a backup to its format.
+//! Its tree has one `Entry` for each name. The root is first, and a directory is before its content.
 
 mod restore;
 mod save;
 
-use bytes::{Buf, Bytes};
 use prost::Message;
 use xsan_client::FileSystem;
 use xsan_protocol::files::escape;
@@ -22,18 +13,9 @@ use xsan_protocol::proto::{DirectoryQuota, FileAttribute, FileInfo};
 pub use restore::restore;
 pub use save::save;
 
-use super::error::{BackupError, Damage};
-use super::point::Point;
-use super::repository::Repository;
+use super::chunks::{Chunk, MARK, TreeEntry};
+use super::error::BackupError;
 use crate::error::TransferError;
-
-/// A chunk ends at each multiple of this offset in its file, and before each hole.
-const CHUNK_BYTES: u64 = 1 << 20;
-/// Small files that are read or written at a time.
-const FILES_IN_FLIGHT: usize = 16;
-
-/// Begins the name of the first file of a restore, which removes it at its end.
-const MARK: &str = "XSAN-RESTORE-INCOMPLETE";
 
 /// Refuses a file system whose restore has not ended.
 async fn check_complete(files: &FileSystem, name: &str) -> Result<(), TransferError> {
@@ -59,59 +41,12 @@ pub struct Entry {
     chunks: Vec<Chunk>,
 }
 
-#[derive(Clone, PartialEq, Message)]
-struct Chunk {
-    /// In its file.
-    #[prost(uint64, tag = "1")]
-    offset: u64,
-    #[prost(uint32, tag = "2")]
-    length: u32,
-    #[prost(bytes = "vec", tag = "3")]
-    sha256: Vec<u8>,
-    /// The index of its point in the chain, in which the full one is first.
-    #[prost(uint32, tag = "4")]
-    point: u32,
-    #[prost(uint32, tag = "5")]
-    part: u32,
-    /// In that part.
-    #[prost(uint32, tag = "6")]
-    start: u32,
-}
-
-impl Chunk {
-    const fn end(&self) -> u64 {
-        self.offset.saturating_add(self.length as u64)
+impl TreeEntry for Entry {
+    fn chunks(&self) -> &[Chunk] {
+        &self.chunks
     }
-}
 
-impl Entry {
-    fn is_valid(&self) -> bool {
-        let ends = self.chunks.iter().map(Chunk::end);
-        let starts = self.chunks.iter().map(|chunk| chunk.offset).skip(1).chain([self.info.size_bytes]);
-        ends.zip(starts).all(|(end, next)| end <= next)
-            && self.chunks.iter().all(|chunk| (1..=CHUNK_BYTES).contains(&chunk.length.into()))
+    fn size_bytes(&self) -> u64 {
+        self.info.size_bytes
     }
-}
-
-/// Passes the entries of a point to `take`. It blocks.
-pub fn read_tree(
-    repository: &Repository,
-    point: &Point,
-    mut take: impl FnMut(Entry),
-) -> Result<(), TransferError> {
-    let invalid = || repository.damaged(Damage::Tree { point: point.name() });
-    for index in
-        point.tree_part.filter(|first| *first < point.parts.len()).ok_or_else(invalid)?..point.parts.len()
-    {
-        let mut content = Bytes::from(point.part(repository, index)?);
-        while content.has_remaining() {
-            take(
-                Entry::decode_length_delimited(&mut content)
-                    .ok()
-                    .filter(Entry::is_valid)
-                    .ok_or_else(invalid)?,
-            );
-        }
-    }
-    Ok(())
 }

@@ -135,7 +135,11 @@ impl Identity {
 
     /// Gives a new or adopted repository its file.
     pub fn write(&self, repository: &Repository) -> Result<(), TransferError> {
-        if self.is_written { Ok(()) } else { repository.put(&format!("{FOLDER}/{}", self.ids[0]), TEXT) }
+        if self.is_written { Ok(()) } else { repository.put(&self.file(), TEXT) }
+    }
+
+    pub fn file(&self) -> String {
+        format!("{FOLDER}/{}", self.ids[0])
     }
 
     /// Checks that the place still has this repository. A disk may be unmounted at any time.

@@ -1,7 +1,7 @@
-//! A point: one state of a volume or file system in a repository.
+//! A point: one state of a volume, file system or bucket in a repository.
 //!
 //! ```text
-//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`; or see `files`
+//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`; or see `chunks`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
 //! VOLUME/POINT.broken                           empty; `verify` or a restore has found a damaged part
 //! VOLUME/POINT.reading-TIME                     empty; a restore began then, in milliseconds of Unix time
@@ -23,14 +23,17 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use xsan_client::{Change, ChangesError, ChangesReader};
 
+use super::chunks::read_tree;
 use super::error::{Damage, RepositoryError};
 use super::identity::is_point_id;
 use super::repository::{Listed, Repository};
+use super::{buckets, files};
 use crate::error::TransferError;
 
 pub const FORMAT: u32 = 1;
-/// That of a file system's point. Release 0.3.0 refuses it.
+/// Those of the points of file systems and buckets. Release 0.3.0 refuses them.
 pub const FILES_FORMAT: u32 = 2;
+pub const BUCKET_FORMAT: u32 = 3;
 const ENDING: &str = "point";
 const BROKEN_ENDING: &str = "broken";
 const READING_ENDING: &str = "reading-";
@@ -68,7 +71,7 @@ pub struct Point {
     #[serde(default)]
     pub accepted_losses: u32,
     pub parts: Vec<Part>,
-    /// Of a file system: the index of the first part with its tree.
+    /// Of a file system or bucket: the index of the first part with its tree.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tree_part: Option<usize>,
 }
@@ -201,7 +204,7 @@ impl Point {
         };
         match serde_json::from_str::<Self>(line)
             .ok()
-            .filter(|point| [FORMAT, FILES_FORMAT].contains(&point.format))
+            .filter(|point| [FORMAT, FILES_FORMAT, BUCKET_FORMAT].contains(&point.format))
         {
             Some(point) => Ok((point.file() == name).then_some(point)),
             None => Err(repository.error(RepositoryError::FormatNewer { file: name.to_owned() })),
@@ -232,7 +235,10 @@ impl Point {
         match self.tree_part {
             Some(first) => {
                 (0..first).try_for_each(|index| self.part(repository, index).map(drop))?;
-                super::files::read_tree(repository, self, drop)
+                match self.format {
+                    BUCKET_FORMAT => read_tree::<buckets::Entry>(repository, self, drop),
+                    _ => read_tree::<files::Entry>(repository, self, drop),
+                }
             }
             None => self.changes(repository).try_for_each(|change| change.map(drop)),
         }

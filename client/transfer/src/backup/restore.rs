@@ -5,12 +5,12 @@
 use tokio::sync::mpsc;
 use xsan_client::{Change, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{Durability, TaskKind};
+use xsan_protocol::proto::{CreateBucketRequest, Durability, TaskKind};
 
 use super::error::{BackupError, Damage, RepositoryError};
 use super::point::{Catalog, OwnValues, Point, exists};
 use super::repository::{Place, Repository};
-use super::{PointInfo, files, now_unix_ms, source};
+use super::{PointInfo, SourceKind, buckets, files, now_unix_ms, source};
 use crate::error::TransferError;
 use crate::job::{self, Job, unblocked};
 use crate::monitor::{Meter, Monitor, Stage};
@@ -21,15 +21,17 @@ const CHANGES_QUEUED: usize = 8;
 
 #[derive(Clone)]
 pub struct RestoreOptions {
-    /// The volume or file system in the repository.
+    /// The volume, file system or bucket in the repository.
     pub volume: String,
     /// The id of the point. `None`: the newest.
     pub point: Option<String>,
     pub place: Place,
-    /// That of the new volume or file system. `None`: that in the repository.
+    /// That of the new volume, file system or bucket. `None`: that in the repository.
     pub name: Option<String>,
-    /// Without a policy, the saved volume decides about the missing ones. A file system takes only a policy.
+    /// Without a policy, the saved volume decides about the missing ones. File systems and buckets take only a policy.
     pub properties: VolumeProperties,
+    /// A bucket also gets its access policy, ACLs, locks, expiry rules and notifications.
+    pub with_rules: bool,
 }
 
 impl RestoreOptions {
@@ -41,20 +43,21 @@ impl RestoreOptions {
             place,
             name: None,
             properties: VolumeProperties::default(),
+            with_rules: false,
         }
     }
 }
 
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// That of the new volume or file system.
+    /// That of the new volume, file system or bucket.
     pub name: String,
     pub point: PointInfo,
     /// The volumes of the same backup that cannot be restored to this point.
     pub lacks: Vec<String>,
 }
 
-/// Makes a new volume or file system from a point. It never replaces a complete one.
+/// Makes a new volume, file system or bucket from a point. It never replaces a complete one.
 ///
 /// # Errors
 /// [`TransferError::Unfinished`] names the state of a volume that was created before the failure.
@@ -92,7 +95,7 @@ async fn check_unexpired(repository: &Repository, point: &Point) -> Result<(), T
     .await
 }
 
-/// Returns the name of the new volume or file system.
+/// Returns the new name.
 async fn restore_chain(
     client: &ControlClient,
     monitor: &Monitor,
@@ -102,13 +105,22 @@ async fn restore_chain(
 ) -> Result<String, TransferError> {
     let point = chain.last().expect("a chain has its point");
     let mut name = options.name.as_deref().unwrap_or(&point.volume);
-    if source::file_system(&point.volume).is_some() {
-        name = source::file_system(name).unwrap_or(name);
+    let kind = SourceKind::of(&point.volume);
+    if options.with_rules && kind != SourceKind::Bucket {
+        return Err(BackupError::OnlyForBuckets { volume: point.volume.clone() }.into());
+    } else if kind != SourceKind::Volume {
+        name = source::file_system(name).or(source::bucket(name)).unwrap_or(name);
         if (VolumeProperties { policy: None, ..options.properties.clone() }).is_any_given() {
-            return Err(BackupError::FileSystemProperties { name: name.to_owned() }.into());
+            return Err(BackupError::OnlyPolicy { kind, name: name.to_owned() }.into());
         }
-        let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
-        files::restore(client, monitor, repository, chain, name, &policy.unwrap_or_default()).await?;
+        let policy =
+            choose_policy(client, point, options.properties.policy.as_ref()).await?.unwrap_or_default();
+        if kind == SourceKind::Bucket {
+            let request = CreateBucketRequest { name: name.to_owned(), policy, ..Default::default() };
+            buckets::restore(client, monitor, repository, chain, request, options.with_rules).await?;
+        } else {
+            files::restore(client, monitor, repository, chain, name, &policy).await?;
+        }
     } else {
         let progress = &monitor.meter(Stage::Restore);
         let job = begin(client, monitor, options, point, name, progress).await?;

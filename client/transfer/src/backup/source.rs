@@ -1,10 +1,12 @@
-//! The things that a backup saves: volumes, and file systems, whose names end with a colon here.
+//! The things that a backup saves: volumes, file systems (`NAME:`) and buckets (`NAME/`).
 //!
-//! A file system and its snapshots are described as a volume's are. So the same rules decide about bases and expiry.
+//! All are described as a volume is, and the marks of a bucket stand for snapshots.
+//! So the same rules decide about bases and expiry.
 
-use xsan_client::{ClientError, ControlClient, ObjectClient, once_closed};
+use xsan_client::{ControlClient, ObjectClient, once_closed};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{FileSnapshot, SnapshotStatus, Volume, VolumeStatus};
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto::{BackupMark, FileSnapshot, SnapshotStatus, Volume, VolumeStatus};
 
 use super::point::Catalog;
 use super::repository::Repository;
@@ -17,9 +19,44 @@ pub fn file_system(source: &str) -> Option<&str> {
     source.strip_suffix(':').filter(|name| !name.contains('/'))
 }
 
+/// Returns `photos` for `photos/`.
+pub fn bucket(source: &str) -> Option<&str> {
+    source.strip_suffix('/').filter(|name| !name.contains(['/', ':']))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceKind {
+    Volume,
+    FileSystem,
+    Bucket,
+}
+
+impl SourceKind {
+    pub(super) fn of(source: &str) -> Self {
+        match (file_system(source), bucket(source)) {
+            (Some(_), _) => Self::FileSystem,
+            (_, Some(_)) => Self::Bucket,
+            _ => Self::Volume,
+        }
+    }
+
+    pub const fn noun(self) -> &'static str {
+        match self {
+            Self::Volume => "volume",
+            Self::FileSystem => "file system",
+            Self::Bucket => "bucket",
+        }
+    }
+}
+
 /// Names a source in a sentence.
 pub fn describe(source: &str) -> String {
-    file_system(source).map_or_else(|| format!("volume {source}"), |name| format!("file system {name}"))
+    format!("{} {}", SourceKind::of(source).noun(), file_system(source).or(bucket(source)).unwrap_or(source))
+}
+
+/// Returns the bucket and the mark for `BUCKET/@MARK`.
+pub fn bucket_mark(snapshot: &str) -> Option<(&str, &str)> {
+    snapshot.split_once('@').and_then(|(source, mark)| Some((bucket(source)?, mark)))
 }
 
 /// Returns the name in the cluster for `SOURCE@SNAPSHOT`.
@@ -32,47 +69,71 @@ fn file_snapshot(snapshot: &str) -> Option<String> {
     Some(format!("{}@{own}", file_system(source)?))
 }
 
-/// Other commands name the root of a file system as `home:/`.
-fn without_root(text: &str) -> &str {
-    text.strip_suffix('/').filter(|source| file_system(source).is_some()).unwrap_or(text)
-}
-
-/// Finds the source that a user means. Without a colon, a volume comes before a file system of the same name.
-pub async fn in_use(client: &ControlClient, monitor: &Monitor, text: &str) -> Result<String, TransferError> {
-    let mut source = without_root(text).to_owned();
-    if file_system(&source).is_none() && client.get_file_system(text).await.is_ok() {
-        match client.get_volume(text).await {
-            Err(error) if error.code() == Code::VolumeNotFound => source.push(':'),
-            _ => monitor
-                .note(format_args!("{text} means the volume; its namesake, the file system, is {text}:")),
+/// Other commands name the root of a file system as `home:/`, and clients of S3 a bucket as `s3://photos`.
+fn normal_form(text: &str) -> String {
+    match text.strip_prefix("s3://") {
+        Some(name) => format!("{}/", name.trim_end_matches('/')),
+        None => {
+            text.strip_suffix('/').filter(|source| file_system(source).is_some()).unwrap_or(text).to_owned()
         }
     }
-    if file_system(&source).is_some() && !is_upgraded(client).await? {
-        return Err(TransferError::NotUpgraded { what: "the backup of a file system" });
+}
+
+/// Finds the source that a user means. A bare name means a volume, else a file system, else a bucket.
+pub async fn in_use(client: &ControlClient, monitor: &Monitor, text: &str) -> Result<String, TransferError> {
+    let mut source = normal_form(text);
+    if SourceKind::of(&source) == SourceKind::Volume {
+        let (files, bucket) = (client.get_file_system(text).await, client.get_bucket(text).await);
+        let mut others = Vec::from_iter(files.ok().map(|_| format!("{text}:")));
+        others.extend(bucket.ok().map(|_| format!("{text}/")));
+        if !others.is_empty()
+            && client.get_volume(text).await.is_err_and(|error| error.code() == Code::VolumeNotFound)
+        {
+            source = others.remove(0);
+        }
+        for other in others {
+            let (meant, namesake) = (SourceKind::of(&source).noun(), SourceKind::of(&other).noun());
+            monitor.note(format_args!("{text} means the {meant}; its namesake, the {namesake}, is {other}"));
+        }
     }
-    Ok(source)
+    match SourceKind::of(&source) {
+        SourceKind::FileSystem if !is_upgraded(client).await? => {
+            Err(TransferError::NotUpgraded { what: "the backup of a file system" })
+        }
+        SourceKind::Bucket => {
+            Ok(client.require_level(FeatureLevel::BUCKET_RULES, &describe(&source)).await.map(|()| source)?)
+        }
+        _ => Ok(source),
+    }
 }
 
 /// The same among the sources of a repository.
 pub fn saved(repository: &Repository, text: &str) -> Result<String, TransferError> {
-    let has_points = |source: &str| {
-        Catalog::read(repository, Some(source))
-            .map(|found| !found.points.is_empty() || !found.damaged.is_empty())
-    };
-    let (source, files) = (without_root(text), format!("{text}:"));
-    let means_files = file_system(source).is_none() && has_points(&files)? && !has_points(source)?;
-    Ok(if means_files { files } else { source.to_owned() })
+    let source = normal_form(text);
+    if SourceKind::of(&source) == SourceKind::Volume {
+        for candidate in ["", ":", "/"].map(|end| format!("{source}{end}")) {
+            let found = Catalog::read(repository, Some(&candidate))?;
+            if !found.points.is_empty() || !found.damaged.is_empty() {
+                return Ok(candidate);
+            }
+        }
+    }
+    Ok(source)
 }
 
 pub async fn status(client: &ControlClient, source: &str) -> Result<VolumeStatus, TransferError> {
-    let Some(name) = file_system(source) else {
-        return client.get_volume(source).await.about("volume", source);
+    let (store, created_unix_ms) = match (file_system(source), bucket(source)) {
+        (Some(name), _) => (client.get_file_system(name).await.about("file system", name)?, None),
+        (_, Some(name)) => {
+            let status = client.get_bucket(name).await.about("bucket", name)?;
+            (status.store.unwrap_or_default(), status.bucket.map(|bucket| bucket.created_unix_ms))
+        }
+        _ => return client.get_volume(source).await.about("volume", source),
     };
-    let store = client.get_file_system(name).await.about("file system", name)?;
     let entry = store.entry.unwrap_or_default();
     let volume = Volume {
         name: source.to_owned(),
-        created_unix_ms: entry.created_unix_ms,
+        created_unix_ms: created_unix_ms.unwrap_or(entry.created_unix_ms),
         policy: store.policy,
         ..Volume::default()
     };
@@ -95,6 +156,21 @@ fn like_volumes(snapshots: Vec<FileSnapshot>) -> impl Iterator<Item = SnapshotSt
 }
 
 pub async fn snapshots(client: &ControlClient, source: &str) -> Result<Vec<SnapshotStatus>, TransferError> {
+    if let Some(name) = bucket(source) {
+        let like_snapshot = |BackupMark { name, created_unix_ms }| SnapshotStatus {
+            snapshot: Some(Volume { name: format!("{source}@{name}"), created_unix_ms, ..Volume::default() }),
+            content_id: created_unix_ms,
+            ..SnapshotStatus::default()
+        };
+        return Ok(ObjectClient::new(client)
+            .bucket(name)
+            .saved()
+            .await?
+            .marks
+            .into_iter()
+            .map(like_snapshot)
+            .collect());
+    }
     match file_system(source) {
         Some(name) => {
             Ok(like_volumes(client.name_file_snapshots(Some(name)).await.about("file system", name)?)
@@ -104,6 +180,7 @@ pub async fn snapshots(client: &ControlClient, source: &str) -> Result<Vec<Snaps
     }
 }
 
+/// It leaves out the marks of buckets, which only their services know.
 pub async fn all_snapshots(client: &ControlClient) -> Result<Vec<SnapshotStatus>, TransferError> {
     let mut all = client.list_snapshots(None).await?;
     if is_upgraded(client).await? {
@@ -114,7 +191,9 @@ pub async fn all_snapshots(client: &ControlClient) -> Result<Vec<SnapshotStatus>
 
 /// Takes the snapshots of all volumes at one point, and then those of the file systems.
 pub async fn take_snapshots(client: &ControlClient, names: &[String]) -> Result<(), TransferError> {
-    let of_volumes = Vec::from_iter(names.iter().filter(|name| file_snapshot(name).is_none()).cloned());
+    let of_volumes = Vec::from_iter(
+        names.iter().filter(|name| file_snapshot(name).is_none() && bucket_mark(name).is_none()).cloned(),
+    );
     if !of_volumes.is_empty() {
         let volumes = Vec::from_iter(of_volumes.iter().filter_map(|name| Some(name.rsplit_once('@')?.0)));
         client.create_snapshots(&of_volumes).await.about("volume", &volumes.join(", "))?;
@@ -122,12 +201,17 @@ pub async fn take_snapshots(client: &ControlClient, names: &[String]) -> Result<
     for name in names.iter().filter_map(|name| file_snapshot(name)) {
         client.create_file_snapshot(&name).await.about("snapshot", &name)?;
     }
+    for (name, mark) in names.iter().filter_map(|name| bucket_mark(name)) {
+        ObjectClient::new(client).bucket(name).mark(mark, false).await?;
+    }
     Ok(())
 }
 
-pub async fn delete_snapshot(client: &ControlClient, name: &str) -> Result<(), ClientError> {
-    match file_snapshot(name) {
-        Some(name) => ObjectClient::new(client).file_system(&name).delete(false).await,
-        None => once_closed(|| client.delete_snapshot(name)).await.map(drop),
+pub async fn delete_snapshot(client: &ControlClient, name: &str) -> Result<(), TransferError> {
+    match (file_snapshot(name), bucket_mark(name)) {
+        (Some(name), _) => ObjectClient::new(client).file_system(&name).delete(false).await?,
+        (_, Some((name, mark))) => drop(ObjectClient::new(client).bucket(name).mark(mark, true).await?),
+        _ => drop(once_closed(|| client.delete_snapshot(name)).await?),
     }
+    Ok(())
 }

@@ -2,19 +2,26 @@
 //!
 //! The effort of a page depends on its length only: a common prefix is skipped with one search.
 
+use prost::Message;
+
 use super::Bucket;
 use crate::error::Fault;
 use crate::keys::{self, BEHIND_ALL, Named};
 use crate::limits::PAGE_ITEMS_MAX;
 use crate::proto::list::Kind;
 use crate::proto::page::Item;
-use crate::proto::{Attributes, List, Page, Upload};
+use crate::proto::{Attributes, Entry, List, Page, Upload, Value};
 use crate::tables::Transaction;
+
+/// A page with attributes ends with the item that exceeds this size.
+const FULL_PAGE_BYTES: usize = 1 << 20;
 
 /// A page that is being filled.
 struct Filling {
     page: Page,
     room: u32,
+    /// `None`: the values lose their attributes.
+    room_bytes: Option<usize>,
 }
 
 impl Filling {
@@ -28,8 +35,13 @@ impl Filling {
         !self.page.is_truncated
     }
 
-    fn add(&mut self, id: Option<u64>, item: Item) -> bool {
+    fn add(&mut self, id: Option<u64>, mut item: Item) -> bool {
         let has_room = self.take_room(&item.key, id);
+        match &mut self.room_bytes {
+            None => (item.entry, item.value) = (item.entry.map(Entry::brief), item.value.map(Value::brief)),
+            Some(bytes) if *bytes <= item.encoded_len() => self.room = 0,
+            Some(bytes) => *bytes -= item.encoded_len(),
+        }
         self.page.items.extend(has_room.then_some(item));
         has_room
     }
@@ -59,7 +71,8 @@ impl Bucket<'_> {
     }
 
     pub(super) fn list(&self, txn: &Transaction, list: &List) -> Result<Page, Fault> {
-        let mut filling = Filling { page: Page::default(), room: list.limit.min(PAGE_ITEMS_MAX) };
+        let room_bytes = list.with_attributes.then_some(FULL_PAGE_BYTES);
+        let mut filling = Filling { page: Page::default(), room: list.limit.min(PAGE_ITEMS_MAX), room_bytes };
         let after = list.after_key.as_bytes();
         let mut from =
             if list.after_id.is_some() || after.is_empty() { after.to_vec() } else { keys::behind(after) };
@@ -82,7 +95,7 @@ impl Bucket<'_> {
             from = keys::behind(key.as_bytes());
             match list.kind() {
                 Kind::Objects => {
-                    let entry = Some(self.entry(txn, &key)?.brief());
+                    let entry = Some(self.entry(txn, &key)?);
                     filling.add(None, Item { key, entry, ..Item::default() });
                 }
                 Kind::Versions => self.add_versions(txn, &key, after_id, &mut filling)?,
@@ -110,7 +123,7 @@ impl Bucket<'_> {
         let mut next = if latest_id < Some(below) { latest } else { self.version_below(txn, key, below)? };
         while let Some(value) = next {
             let (id, version, is_latest) = (value.id, value.version(), Some(value.id) == latest_id);
-            let item = Item { key: key.to_owned(), value: Some(value.brief()), is_latest, ..Item::default() };
+            let item = Item { key: key.to_owned(), value: Some(value), is_latest, ..Item::default() };
             next = if filling.add(Some(version), item) { self.version_below(txn, key, id)? } else { None };
         }
         Ok(())

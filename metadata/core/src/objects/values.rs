@@ -173,11 +173,12 @@ impl Bucket<'_> {
     }
 
     /// Gives a new value or delete marker its id and time. No value is older than one that it follows.
-    fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, value: Value) -> Value {
+    fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, rule: &Rule, value: Value) -> Value {
+        let unix_ms = rule.restored_unix_ms.unwrap_or(self.origin.unix_ms);
         Value {
             id: txn.new_id(),
             is_null: self.record.versioning() != Versioning::Enabled,
-            modified_unix_ms: self.origin.unix_ms.max(latest.map_or(0, |latest| latest.modified_unix_ms)),
+            modified_unix_ms: unix_ms.max(latest.map_or(0, |latest| latest.modified_unix_ms)),
             ..value
         }
     }
@@ -198,7 +199,7 @@ impl Bucket<'_> {
             condition.check(entry.siblings.first()).map_err(|code| self.refuse(code, key))?;
         }
         let latest = self.find(txn, key, &entry, None)?;
-        let mut value = self.stamp(txn, latest.as_ref(), value);
+        let mut value = self.stamp(txn, latest.as_ref(), rule, value);
         self.retain(&mut value);
         self.replace(txn, key, &mut entry, rule)?;
         if entry.siblings.len() >= SIBLINGS_MAX {
@@ -329,8 +330,12 @@ impl Bucket<'_> {
         if deletion.version.is_none() || self.record.versioning() == Versioning::Off && named.is_some() {
             outcome.removed = self.replace(txn, key, &mut entry, &rule)?.into_iter().next();
             if self.record.versioning() != Versioning::Off {
-                let marker =
-                    self.stamp(txn, named.as_ref(), Value { is_delete_marker: true, ..Value::default() });
+                let marker = self.stamp(
+                    txn,
+                    named.as_ref(),
+                    &rule,
+                    Value { is_delete_marker: true, ..Value::default() },
+                );
                 self.archive(txn, key, outcome.marker.insert(marker))?;
             }
         } else if let Some(mut value) = named {

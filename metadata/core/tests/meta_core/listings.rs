@@ -73,7 +73,7 @@ fn compare(harness: &mut Harness, kind: Kind, all: &[Line]) {
                 for limit in [1, 2, 3, 1000] {
                     let [prefix, delimiter, after_key] = [prefix, delimiter, after_key].map(str::to_owned);
                     let list =
-                        List { kind: kind.into(), prefix, delimiter, after_key, after_id: None, limit };
+                        List { kind: kind.into(), prefix, delimiter, after_key, limit, ..List::default() };
                     assert_eq!(all_pages(harness, list.clone()), expected(all, &list), "{list:?}");
                 }
             }

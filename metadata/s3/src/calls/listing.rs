@@ -55,7 +55,15 @@ impl Query {
     ) -> S3Result<Page> {
         let (prefix, delimiter, after_key) =
             (self.prefix.clone(), self.delimiter.clone(), after_key.to_owned());
-        let list = List { kind: kind.into(), prefix, delimiter, after_key, after_id, limit: self.limit };
+        let list = List {
+            kind: kind.into(),
+            prefix,
+            delimiter,
+            after_key,
+            after_id,
+            limit: self.limit,
+            with_attributes: false,
+        };
         context.bucket().call(list).await.or_s3()
     }
 

@@ -148,7 +148,7 @@ impl objects_server::Objects for Mock {
         let info = Some(proto::ObjectInfo { key, version: "1:7".into(), siblings: vec![sibling] });
         let mut data = pattern(VALUE_BYTES).split_off(offset as usize);
         data.truncate(if error.is_some() { 1000 } else { VALUE_BYTES });
-        let reply = proto::GetObjectReply { info, sibling: 0, data: data.into() };
+        let reply = proto::GetObjectReply { info, sibling: 0, data: data.into(), ..Default::default() };
         Ok(Response::new(Box::pin(tokio_stream::iter([Ok(reply)]))))
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::error::Code;
-use xsan_transfer::backup::{Listing, Plan, Planned, PointInfo, PointState, Restored, Saved};
+use xsan_transfer::backup::{Listing, Plan, Planned, PointInfo, PointState, Restored, Saved, SourceKind};
 
 use crate::text::{Number, Text, count, table, time};
 
@@ -78,10 +78,11 @@ pub fn restored(Restored { name, point, lacks }: &Restored, as_json: bool) -> St
             json!({ "volume": name, "restored": origin, "size_bytes": point.size_bytes, "lacks": lacks });
         return format!("{fields:#}");
     }
-    let (noun, size) = match point.is_file_system {
-        true => ("file system", Amount(point.size_bytes).to_string()),
-        false => ("volume", Size(point.size_bytes).to_string()),
+    let size = match point.kind {
+        SourceKind::Volume => Size(point.size_bytes).to_string(),
+        _ => Amount(point.size_bytes).to_string(),
     };
+    let noun = point.kind.noun();
     format!("{noun} {name} ({size}) has the content of {origin}, from {}", time(point.created_unix_ms))
 }
 

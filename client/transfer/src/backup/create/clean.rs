@@ -33,7 +33,12 @@ impl Cleanup {
         Deletions {
             points: self.surplus.points,
             unfinished: Vec::from_iter(self.unfinished),
-            snapshots: self.snapshots.iter().map(|name| source::in_cluster(name)).collect(),
+            snapshots: self
+                .snapshots
+                .iter()
+                .filter(|name| source::bucket_mark(name).is_none())
+                .map(|name| source::in_cluster(name))
+                .collect(),
         }
     }
 }
@@ -164,8 +169,10 @@ impl Run<'_> {
     /// Returns whether it was deleted.
     async fn delete_snapshot(&self, name: &str) -> bool {
         let deleted = source::delete_snapshot(self.client, name).await;
-        let is_missing =
-            |code| [Code::NotFound, Code::VolumeNotFound, Code::FileSystemNotFound].contains(&code);
+        let is_missing = |code| {
+            [Code::NotFound, Code::VolumeNotFound, Code::FileSystemNotFound, Code::BucketNotFound]
+                .contains(&code)
+        };
         if let Some(error) = deleted.as_ref().err().filter(|error| !is_missing(error.code())) {
             let name = source::in_cluster(name);
             self.monitor.note(format_args!("snapshot {name} stays until the next backup: {error}"));
