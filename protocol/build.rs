@@ -6,13 +6,15 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
-const WITH_SECRETS: [&str; 7] = [
+const WITH_SECRETS: [&str; 9] = [
     "AccessKey",
+    "AddNvmeHostRequest",
     "BeatKey",
     "CreateKeyRequest",
     "CreateTokenReply",
     "FetchAuthorityReply",
     "JoinRequest",
+    "NvmeHost",
     "Webhook",
 ];
 

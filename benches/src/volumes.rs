@@ -31,6 +31,7 @@ enum Case {
     Polling,
     Pool,
     Copies,
+    Nvme,
     Rebuild,
 }
 
@@ -39,7 +40,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,rebuild"
+        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -67,6 +68,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Polling => polling::run(),
         Case::Pool => ways::pool_file(&nodes::start("2GiB")?),
         Case::Copies => ways::copies(&nodes::start("2GiB")?),
+        Case::Nvme => ways::nvme(&nodes::start("2GiB")?),
         Case::Rebuild => rebuild::run(&mut nodes::start("4GiB")?),
         Case::Ext4 => taking::file_system(&nodes::start("2GiB")?),
     })

@@ -11,6 +11,7 @@
 mod buckets;
 mod hosts;
 mod nodes;
+mod nvme;
 mod security;
 mod stores;
 mod tasks;

@@ -11,6 +11,7 @@ mod disk;
 mod error;
 mod files;
 mod identity;
+pub mod mapping;
 mod objects;
 pub mod view;
 mod volume;

@@ -23,6 +23,7 @@ pub mod libvirt;
 pub mod load;
 pub mod network;
 pub mod node;
+pub mod nvme;
 pub mod object;
 pub mod policy;
 pub mod scrub;

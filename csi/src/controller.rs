@@ -26,7 +26,9 @@ use crate::error::{Error, Result, if_found};
 use crate::ids::{SnapshotId, VolumeId, given, short_name, split_directory};
 use crate::proto::content_source::Kind;
 use crate::proto::{self, CallCapability, ControllerFeature, Empty, Feature, controller_server};
-use crate::request::{Capability, Form, Sizes, check_parameters, policy_in, take_file_system};
+use crate::request::{
+    Capability, Form, Sizes, check_parameters, policy_in, take_file_system, take_transport,
+};
 
 /// The parent of the libvirt pool stores nothing, and its size limits nothing.
 const PARENT_BYTES: u64 = 1 << 20;
@@ -187,10 +189,13 @@ impl controller_server::Controller for Controller {
             None if is_files => (files, block),
             None => (block, files),
         };
+        let context = take_transport(&mut request.parameters)?;
         let work = self.calls.run("CreateVolume", id.to_string(), async move {
             let (volume_id, source) = (id.to_string(), request.source.clone());
             let capacity_bytes = this.create(id, other, request).await?.cast_signed();
-            Ok(proto::CreateVolumeReply { volume: Some(proto::Volume { capacity_bytes, volume_id, source }) })
+            Ok(proto::CreateVolumeReply {
+                volume: Some(proto::Volume { capacity_bytes, volume_id, context, source }),
+            })
         });
         work.await
     }

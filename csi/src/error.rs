@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tonic::Code as Grpc;
+use xsan_client::mapping::MapError;
 use xsan_client::{ClientError, ObjectError, VolumeError};
 use xsan_protocol::error::{Code, Retry};
 
@@ -51,6 +52,8 @@ pub enum Error {
     Files(#[from] ObjectError),
     #[error(transparent)]
     Volume(#[from] VolumeError),
+    #[error("{problem}; {remedy}")]
+    Map { code: Code, problem: String, remedy: &'static str },
 }
 
 impl Error {
@@ -73,6 +76,7 @@ impl Error {
             Self::Cluster(error) => (error.code(), of_cluster(error.code(), error.is_uncertain())),
             Self::Files(error) => (error.code(), of_cluster(error.code(), error.is_uncertain())),
             Self::Volume(error) => (error.code(), of_cluster(error.code(), false)),
+            Self::Map { code, .. } => (*code, Grpc::FailedPrecondition),
         }
     }
 
@@ -97,6 +101,15 @@ fn of_cluster(code: Code, is_uncertain: bool) -> Grpc {
         Code::Unreachable | Code::GroupsDown => Grpc::Unavailable,
         _ if code.retry() != Retry::Never => Grpc::Unavailable,
         _ => Grpc::FailedPrecondition,
+    }
+}
+
+impl From<MapError> for Error {
+    fn from(error: MapError) -> Self {
+        match error {
+            MapError::Cluster(error) => Self::Cluster(error),
+            MapError::Host { code, problem, remedy } => Self::Map { code, problem, remedy },
+        }
     }
 }
 

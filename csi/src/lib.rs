@@ -15,6 +15,7 @@
 mod calls;
 mod controller;
 mod error;
+mod exports;
 mod identity;
 mod ids;
 mod kernel;

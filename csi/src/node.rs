@@ -5,6 +5,7 @@
 //!
 //! - `host`: the work of the calls
 //! - `device`: loop devices, their locks, and the fence
+//! - `nvme`: the steps of volumes that are NVMe devices
 //! - `format`: ext4 and XFS
 //! - `group`: the `fsGroup` of a pod
 
@@ -12,6 +13,7 @@ mod device;
 mod format;
 mod group;
 mod host;
+mod nvme;
 
 pub use format::finish_growing;
 
@@ -85,7 +87,7 @@ impl node_server::Node for Node {
     async fn node_stage_volume(&self, request: Request<proto::StageRequest>) -> Reply<Empty> {
         let request = request.into_inner();
         let staging = mount_point(&request.staging_path, "the staging path")?;
-        let capability = Capability::parse(request.capability.as_ref())?;
+        let capability = Capability::parse(request.capability.as_ref())?.in_context(&request.context)?;
         let id = VolumeId::of_request(&request.volume_id)?;
         self.change("NodeStageVolume", id, move |host, id| host.stage(id, &staging, &capability)).await
     }
@@ -94,13 +96,13 @@ impl node_server::Node for Node {
         let request = request.into_inner();
         let staging = mount_point(&request.path, "the staging path")?;
         let id = VolumeId::of_request(&request.volume_id)?;
-        self.change("NodeUnstageVolume", id, move |host, id| host.unstage(id, &staging)).await
+        self.change("NodeUnstageVolume", id, move |host, id| host.release(id, &staging)).await
     }
 
     async fn node_publish_volume(&self, request: Request<proto::PublishRequest>) -> Reply<Empty> {
         let request = request.into_inner();
         let target = mount_point(&request.target_path, "the target path")?;
-        let capability = Capability::parse(request.capability.as_ref())?;
+        let capability = Capability::parse(request.capability.as_ref())?.in_context(&request.context)?;
         let staging = mount_point(&request.staging_path, "the staging path")?;
         let id = VolumeId::of_request(&request.volume_id)?;
         let is_read_only = request.readonly || capability.is_read_only;

@@ -11,6 +11,7 @@ use crate::proto::volume_capability::Access;
 use crate::proto::{CapacityRange, Mode, VolumeCapability};
 
 const PAGE: u64 = PAGE_SIZE as u64;
+const TRANSPORT: &str = "transport";
 /// The size of a volume whose request names none.
 pub const DEFAULT_BYTES: u64 = 1 << 30;
 
@@ -54,6 +55,8 @@ pub struct Capability {
     pub options: Vec<String>,
     /// The `fsGroup` of the pod.
     pub group: Option<u32>,
+    /// A block volume is an NVMe device, and no loop device.
+    pub is_nvme: bool,
 }
 
 impl Capability {
@@ -77,6 +80,7 @@ impl Capability {
                 is_shared,
                 options: Vec::new(),
                 group: None,
+                is_nvme: false,
             });
         };
         let (name, has_several_writers) = (mount.fs_type.as_str(), is_shared && !is_read_only);
@@ -104,7 +108,13 @@ impl Capability {
             is_shared,
             options: mount.mount_flags.clone(),
             group: group.map(parse).transpose()?,
+            is_nvme: false,
         })
+    }
+
+    /// Adds the context of the volume, which `take_transport` has made.
+    pub fn in_context(self, context: &HashMap<String, String>) -> Result<Self> {
+        Ok(Self { is_nvme: is_nvme(context.get(TRANSPORT))?, ..self })
     }
 
     pub fn parse_all(capabilities: &[VolumeCapability]) -> Result<Vec<Self>> {
@@ -197,13 +207,28 @@ pub fn policy_in(parameters: &HashMap<String, String>) -> Result<Option<String>>
 
 /// Removes the parameter that makes the claims of a class directories, and returns the file system that it names.
 pub fn take_file_system(parameters: &mut HashMap<String, String>) -> Result<Option<String>> {
-    check_parameters(parameters, &["policy", "fileSystem"])?;
+    check_parameters(parameters, &["policy", "fileSystem", TRANSPORT])?;
     match parameters.remove("fileSystem").filter(|name| !name.is_empty()) {
         Some(name) if !crate::ids::is_plain(&name) => {
             Err(Error::Invalid(format!("{name:?} is no name of a file system")))
         }
         name => Ok(name),
     }
+}
+
+fn is_nvme(transport: Option<&String>) -> Result<bool> {
+    match transport.map_or("", String::as_str) {
+        "" | "loop" => Ok(false),
+        "nvme" => Ok(true),
+        other => Err(Error::Invalid(format!("{TRANSPORT} {other:?} is neither loop nor nvme"))),
+    }
+}
+
+/// Removes the parameter that chooses the devices of a class, and returns the context of its volumes.
+pub fn take_transport(parameters: &mut HashMap<String, String>) -> Result<HashMap<String, String>> {
+    let transport = parameters.remove_entry(TRANSPORT);
+    let is_nvme = is_nvme(transport.as_ref().map(|(_, value)| value))?;
+    Ok(transport.filter(|_| is_nvme).into_iter().collect())
 }
 
 #[cfg(test)]

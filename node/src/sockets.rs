@@ -1,4 +1,4 @@
-//! The NBD sockets of a node. xsan-node listens on them for as long as it runs, and each data process inherits them.
+//! The sockets of a node for NBD and NVMe. xsan-node listens on them for as long as it runs, and each data process inherits them.
 //!
 //! Used by `supervise`. Connections wait in the sockets' queues while no data process accepts them.
 //!
@@ -16,7 +16,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use xsan_nodekit::config::NodeConfig;
 use xsan_nodekit::sockets::{
-    InheritedSocket, NBD_TCP, NBD_UNIX, WAKE_SOCKET, listen_for_guests, listen_on_all,
+    InheritedSocket, NBD_TCP, NBD_UNIX, NVME_TCP, WAKE_SOCKET, listen_for_guests, listen_for_nvme,
+    listen_on_all,
 };
 
 use super::error::NodeError;
@@ -30,10 +31,12 @@ pub struct Sockets {
     /// One for each address of the node.
     tcp: Vec<TcpListener>,
     unix: UnixListener,
+    /// The data process tries the missing ones itself, and reports why they stay closed.
+    nvme: Vec<TcpListener>,
 }
 
 impl Sockets {
-    /// Listens on the NBD port and on `nbd.sock`. The caller must have locked the data directory.
+    /// Listens on the ports for NBD and NVMe, and on `nbd.sock`. The caller must have locked the data directory.
     ///
     /// # Errors
     /// 10 `AddressInUse`, or an error of the data directory.
@@ -47,7 +50,8 @@ impl Sockets {
             })?;
         let path = config.cluster.nbd_socket();
         // The lock of the data directory guarantees that no earlier process listens here.
-        Ok(Self { tcp, unix: listen_for_guests(&path).map_err(|source| NodeError::Socket { path, source })? })
+        let unix = listen_for_guests(&path).map_err(|source| NodeError::Socket { path, source })?;
+        Ok(Self { tcp, unix, nvme: listen_for_nvme(config, |_| false).0 })
     }
 
     /// Names the sockets for the command line of the data process.
@@ -57,7 +61,12 @@ impl Sockets {
             0 => named(NBD_TCP, socket.as_raw_fd()),
             _ => named(&format!("{NBD_TCP}-{index}"), socket.as_raw_fd()),
         });
-        tcp.chain([named(NBD_UNIX, self.unix.as_raw_fd())]).collect()
+        let nvme = self
+            .nvme
+            .iter()
+            .enumerate()
+            .map(|(index, socket)| named(&format!("{NVME_TCP}-{index}"), socket.as_raw_fd()));
+        tcp.chain([named(NBD_UNIX, self.unix.as_raw_fd())]).chain(nvme).collect()
     }
 
     /// Closes waiting connections, and new ones until `wait` has passed. No data process may run meanwhile.
@@ -67,7 +76,7 @@ impl Sockets {
         let end = Instant::now() + wait;
         loop {
             self.set_nonblocking(true)?;
-            while self.tcp.iter().any(|tcp| tcp.accept().is_ok()) {}
+            while self.tcp.iter().chain(&self.nvme).any(|tcp| tcp.accept().is_ok()) {}
             while self.unix.accept().is_ok() {}
             self.set_nonblocking(false)?;
             let left = end.saturating_duration_since(Instant::now());
@@ -79,7 +88,7 @@ impl Sockets {
     }
 
     fn set_nonblocking(&self, nonblocking: bool) -> io::Result<()> {
-        self.tcp.iter().try_for_each(|tcp| tcp.set_nonblocking(nonblocking))?;
+        self.tcp.iter().chain(&self.nvme).try_for_each(|tcp| tcp.set_nonblocking(nonblocking))?;
         self.unix.set_nonblocking(nonblocking)
     }
 }

@@ -186,6 +186,9 @@ pub struct DataPlane {
     /// Wire protocol port of shard 0. Shard n uses `port + n`.
     pub port: u16,
     pub nbd_port: u16,
+    /// The ports for NVMe over TCP. 0: the node does not listen on it.
+    pub nvme_port: u16,
+    pub nvme_discovery_port: u16,
     /// Number of file-backed stores of a node without `storage.devices`.
     pub stores: u16,
     /// Bytes of each file-backed store.
@@ -293,6 +296,8 @@ impl Default for NodeConfig {
                 poll: Duration::ZERO,
                 port: 9100,
                 nbd_port: 10809,
+                nvme_port: xsan_protocol::nvme::PORT,
+                nvme_discovery_port: xsan_protocol::nvme::DISCOVERY_PORT,
                 stores: 1,
                 file_size: 8 << 30,
             },

@@ -17,11 +17,15 @@ use std::str::FromStr;
 
 use socket2::{Domain, Socket, Type};
 
+use crate::config::NodeConfig;
+
 /// Connections that may wait on a TCP port. The kernel may have a lower limit, `net.core.somaxconn`.
 const QUEUE_LENGTH: i32 = 4096;
 
 /// The node's NBD port. The names for its client addresses have a number behind this one.
 pub const NBD_TCP: &str = "nbd-tcp";
+/// The ports for NVMe. The names have a number behind this one.
+pub const NVME_TCP: &str = "nvme-tcp";
 /// `nbd.sock` in the data directory.
 pub const NBD_UNIX: &str = "nbd-unix";
 /// The socket in the data directory on which xsan-control serves xsan-meta.
@@ -53,6 +57,33 @@ pub fn listen_on_all(ips: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> 
         Ok(socket.into())
     };
     ips.iter().enumerate().map(listen).collect()
+}
+
+/// Listens on the ports for NVMe that are not `is_open` yet. Also returns why a port stays closed.
+///
+/// That is no error: a node that ran before these ports existed must still start, whatever else uses them.
+pub fn listen_for_nvme(
+    config: &NodeConfig,
+    is_open: impl Fn(u16) -> bool,
+) -> (Vec<TcpListener>, Vec<String>) {
+    let (NodeConfig { cluster, dataplane, metadata, web, .. }, mut sockets, mut problems) =
+        (config, Vec::new(), Vec::new());
+    let others = [cluster.bind_port, dataplane.nbd_port, metadata.port, metadata.s3_port, web.port];
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let is_taken = |port: u16| {
+        others.contains(&port)
+            || port.checked_sub(dataplane.port).is_some_and(|shard| usize::from(shard) < cores)
+    };
+    let mut ports = vec![dataplane.nvme_port, dataplane.nvme_discovery_port];
+    ports.dedup();
+    for port in ports.into_iter().filter(|port| *port != 0 && dataplane.nvme_port != 0 && !is_open(*port)) {
+        let taken = || Err(io::Error::other("the node has it for another purpose"));
+        match if is_taken(port) { taken() } else { listen_on_all(&cluster.all_ips(), port) } {
+            Ok(listening) => sockets.extend(listening),
+            Err(error) => problems.push(format!("port {port}: {error}")),
+        }
+    }
+    (sockets, problems)
 }
 
 /// Listens on a Unix socket that gives access to volumes. Replaces the file that an earlier process has left.

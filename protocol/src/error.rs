@@ -233,6 +233,7 @@ errors! {
     388 FileSystemReadOnly  Never   "the snapshot of a file system never changes" "copy the files out of it, or use xsan-cli fs snapshot rollback";
     389 FileSnapshotsLeft   Never   "the file system has snapshots" "delete them first, with xsan-cli fs snapshot delete";
     390 FileDenied          Never   "the owner, mode or ACL of the file or a directory above it does not allow it" "show them with xsan-cli file ls -l, and your uid with xsan-cli user list; their owner or an operator can change them";
+    391 MapFailed           Never   "this host cannot get the volume as a block device, or cannot give it back" "remove the cause that the message names, then repeat the command";
 }
 
 impl Code {

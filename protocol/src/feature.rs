@@ -110,6 +110,8 @@ impl FeatureLevel {
     pub const WRITERS_SINCE: Self = Self::GUARDS;
     /// Buckets have policies, ACLs, locks, quotas and notifications. Objects have keys of customers, and share their data.
     pub const BUCKET_RULES: Self = Self::GUARDS;
+    /// Volumes can be exported to NVMe hosts.
+    pub const NVME: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

@@ -5,6 +5,7 @@
 //! - The encoding of commands of the cluster state.
 //! - The cluster map, policies, and placement of replicas.
 //! - The catalog of object stores, file systems, buckets and keys.
+//! - The hosts and exports of NVMe.
 //! - The kinds of files, and their names in messages.
 //! - The delays between retries.
 //!
@@ -26,6 +27,7 @@ pub mod latency;
 pub mod limits;
 pub mod map;
 pub mod mutation;
+pub mod nvme;
 pub mod objects;
 pub mod placement;
 pub mod policy;

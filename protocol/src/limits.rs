@@ -13,7 +13,7 @@ pub const LINK_FRAME_MAX: usize = 32 * 1024 * 1024;
 /// Entries of a cluster map that are sent in one message.
 pub const MAP_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Largest answer of the API: a complete cluster map.
-pub const API_MESSAGE_MAX: usize = 128 * 1024 * 1024;
+pub const API_MESSAGE_MAX: usize = 136 * 1024 * 1024;
 /// Number of groups in a common pool of a small cluster, and of the largest one.
 pub const GROUPS_PER_POOL: u16 = 256;
 pub const GROUPS_PER_POOL_MAX: u16 = 16_384;
@@ -88,13 +88,24 @@ pub const OBJECT_BYTES_MAX: u64 = 5 << 40;
 pub const OBJECT_CHUNK_MAX: usize = 1 << 20;
 /// Maximum number of values of one key that no write has replaced.
 pub const SIBLINGS_MAX: usize = 64;
+/// Maximum number of NVMe hosts, and of the controllers and the networks of one.
+pub const NVME_HOSTS_MAX: usize = 1024;
+pub const NVME_CONTROLLERS_MAX: usize = 8;
+pub const NVME_NETWORKS_MAX: usize = 16;
+/// Maximum number of exports: of one volume, to one host, and in a cluster.
+pub const VOLUME_EXPORTS_MAX: usize = 32;
+pub const HOST_EXPORTS_MAX: usize = 1024;
+pub const EXPORTS_MAX: usize = 32_768;
+/// Bytes that all namespaces take in a map message. Each export may have a namespace and a registrant of its own.
+const NVME_MESSAGES_MAX: usize = EXPORTS_MAX * 192;
 /// Maximum number of writes of one group that are in flight at its primary.
 pub const GROUP_WRITES_MAX: usize = 512;
 
 const _: () = assert!(FRAME_DATA_MAX <= BLOCK_SIZE);
 // Volumes take at most half of a map message. The other half is for nodes and groups.
 const _: () = assert!(VOLUMES_MAX_OLD * VOLUME_MESSAGE_MAX <= LINK_FRAME_MAX / 2);
-const _: () = assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
+const _: () =
+    assert!(VOLUMES_MAX * VOLUME_MESSAGE_MAX + NVME_MESSAGES_MAX + LINK_FRAME_MAX / 2 <= API_MESSAGE_MAX);
 const _: () = assert!(STORE_GROUPS_MAX + 3 * GROUPS_PER_POOL as usize <= crate::disk::checkpoint::GROUPS_MAX);
 const _: () = assert!(GROUPS_PER_HOME.is_power_of_two());
 const _: () = assert!(GROUPS_PER_POOL.is_power_of_two());

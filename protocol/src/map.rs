@@ -64,6 +64,8 @@ pub struct ClusterMap {
     pub pool_end: PoolId,
     /// Moves fill stores only up to this level. 0 below feature level `MOVE_CONTROL`, where they have no limit.
     pub fill_limit_percent: u8,
+    /// Every data process that may serve knows this map. It advances only while a path of NVMe waits for that.
+    pub nvme_known: MapVersion,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -249,6 +251,8 @@ pub struct Volume {
     /// The first map with its present `attached_nodes`, `is_claimed` and `lineage`.
     /// `None` below feature level `GUARDS`, and until one of them changes.
     pub writers_since: Option<MapVersion>,
+    /// Its exports to NVMe hosts. `None`: its present content was never exported.
+    pub nvme: Option<Box<proto::NvmeNamespace>>,
 }
 
 /// Which clients may open a volume.
@@ -333,7 +337,12 @@ impl Volume {
 
     /// Whether a client that opened the volume with this token may still use it.
     pub fn accepts(&self, token: FencingToken) -> bool {
-        if self.tokens.is_empty() { token == self.handle.as_token() } else { self.tokens.contains(&token) }
+        let is_attached = if self.tokens.is_empty() {
+            token == self.handle.as_token()
+        } else {
+            self.tokens.contains(&token)
+        };
+        is_attached || self.path_tokens().any(|of_path| of_path == token)
     }
 
     /// The node with the oldest attachment of an exclusive volume, or else the one that had the volume last.
@@ -489,6 +498,16 @@ impl Node {
 }
 
 impl Node {
+    /// Its client address that shares the longest prefix with `via`, which a client has reached.
+    pub fn client_address_near(&self, via: std::net::IpAddr) -> Option<std::net::IpAddr> {
+        use std::net::IpAddr::{V4, V6};
+        self.client_addresses.iter().copied().min_by_key(|address| match (*address, via) {
+            (V4(address), V4(via)) => u128::from(address.to_bits() ^ via.to_bits()),
+            (V6(address), V6(via)) => address.to_bits() ^ via.to_bits(),
+            _ => u128::MAX,
+        })
+    }
+
     /// The address of the node's API, Raft and heartbeats.
     pub const fn control_address(&self) -> std::net::SocketAddr {
         std::net::SocketAddr::new(self.address, self.control_port)

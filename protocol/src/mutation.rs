@@ -109,6 +109,7 @@ mutations! {
     PartialMergedWhole: "a merge writes the absent pages of a partial unit as zeroes",
     PartialMergedComplete: "a merge makes a partial unit hide the layers below it",
     PartialMovedAlone: "a partial unit moves to another pool without the pages below it",
+    PathUnconfirmed: "the next path of an NVMe host serves before all primaries refuse the path before",
     MoveUnconfirmed: "a stage of a move begins before all data processes know the stage before",
     MoveUnlocked: "clients write to a block while it is copied to another pool",
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",

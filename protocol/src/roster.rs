@@ -116,10 +116,12 @@ macro_rules! without_secret {
 }
 
 without_secret! {
+    AddNvmeHostRequest { name, nqn, has_no_secret, networks, replaces }
     BeatKey { run }
     CreateKeyRequest { name, buckets, read_only }
     CreateTokenReply { expires_unix_ms }
     FetchAuthorityReply {}
     JoinRequest { name, address, control_port }
+    NvmeHost { id, name, nqn, networks, controllers, active, volumes }
     Webhook { name }
 }

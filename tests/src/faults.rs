@@ -6,6 +6,7 @@ pub mod garbage;
 pub mod matrix;
 pub mod namespace;
 pub mod power;
+pub mod proxy;
 pub mod rot;
 pub mod seccomp;
 pub mod switch;

@@ -8,6 +8,7 @@ pub mod foreground;
 pub mod history;
 pub mod image;
 pub mod nbd;
+pub mod nvme;
 pub mod objects;
 pub mod paced;
 pub mod promises;

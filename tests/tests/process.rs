@@ -26,6 +26,8 @@ mod basics;
 mod bench;
 #[path = "process/buckets.rs"]
 mod buckets;
+#[path = "process/cinder.rs"]
+mod cinder;
 #[path = "process/clients.rs"]
 mod clients;
 #[path = "process/cold.rs"]
@@ -100,6 +102,8 @@ mod metrics;
 mod moves;
 #[path = "process/network.rs"]
 mod network;
+#[path = "process/nvme.rs"]
+mod nvme;
 #[path = "process/objects.rs"]
 mod objects;
 #[path = "process/page.rs"]

@@ -55,15 +55,16 @@ rules! {
         Anyone other: GetAuthority;
         User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
             ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing
-            MeasureStore;
+            MeasureStore ListNvmeHosts;
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
             PlanStop CheckNetwork;
-        Tenant other: ReportTask FlushSnapshot;
+        Tenant other: ReportTask FlushSnapshot GetNvmeHost;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
             BeginTask ChangeInTask EndTask CancelTask CreateBucket CreateKey DeleteKey
-            CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem;
+            CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem
+            AddNvmeHost DeleteNvmeHost ExportVolume UnexportVolume;
         Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs
             ListWebhooks;
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy

@@ -177,6 +177,7 @@ pub fn volume_status() -> VolumeStatus {
         absent_clients: Vec::new(),
         was_recovered: false,
         accepted_losses: 0,
+        nvme_hosts: Vec::new(),
         footprint: None,
     }
 }

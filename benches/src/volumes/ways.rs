@@ -1,12 +1,14 @@
-//! Measures the ways of a local client to a volume: the latency of a pool's file, and the copies of large writes.
+//! Measures the ways of a local client to a volume: the latency of a pool's file, the copies of large writes, and the CPU time of NVMe.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use xsan_protocol::proto::ServePoolRequest;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::guests::pool::{Host, call};
 use xsan_tests::load::fio::{Job, Target};
+use xsan_tests::load::nvme::{Controller, Identity, Queue, gateway};
+use xsan_tests::support::random::Random;
 
 use crate::shared::nodes::fio_report;
 use crate::shared::rounds::{Figure, in_turns};
@@ -54,4 +56,77 @@ pub fn copies(cluster: &Cluster) -> Result<()> {
     })?;
     Figure::print(sizes, &measured);
     Ok(())
+}
+
+/// Reads or writes 4 KiB at an offset.
+type Connection = Box<dyn FnMut(bool, u64) -> Result<()> + Send>;
+
+/// Both protocols have a client of the harness, with one request in flight on each connection.
+pub fn nvme(cluster: &Cluster) -> Result<()> {
+    const CONNECTIONS: u16 = 4;
+    cluster.create_volume("disk", &BYTES.to_string(), 3)?;
+    cluster.fill(0, "disk", BYTES as usize, 1)?;
+    let host = Identity::add(cluster, "host")?;
+    let (id, address) = (host.export(cluster, "disk")?, gateway(cluster, 0));
+    println!(
+        "\n4 KiB over TCP: µs of CPU time of all nodes for each read and each write, with 1 and {CONNECTIONS} connections"
+    );
+    let measured = in_turns(9, &[None, Some(false), Some(true)], |digests| {
+        let (mut connections, mut _admin): (Vec<Connection>, _) = (Vec::new(), None);
+        if let Some(has_digests) = *digests {
+            let host = Identity { has_digests, ..host.clone() };
+            let Controller { admin, io, id: controller } = Controller::active(address, &host)?;
+            let others =
+                (2..=CONNECTIONS).map(|queue| Ok(Queue::connect(address, &host, queue, controller)?.0));
+            for mut queue in std::iter::once(Ok(io)).chain(others).collect::<Result<Vec<_>>>()? {
+                connections.push(Box::new(move |writes, offset| {
+                    Ok(if writes {
+                        queue.write(id, offset, &[7; 4096])
+                    } else {
+                        queue.read(id, offset, 4096).map(drop)
+                    }?)
+                }));
+            }
+            _admin = Some(admin);
+        } else {
+            for _ in 0..CONNECTIONS {
+                let mut client = cluster.connect(0, "disk")?;
+                connections.push(Box::new(move |writes, offset| {
+                    Ok(if writes {
+                        client.write(offset, &[7; 4096])
+                    } else {
+                        client.read(offset, &mut [0; 4096])
+                    }?)
+                }));
+            }
+        }
+        let mut cost = |writes, count: usize| cpu_us(cluster, &mut connections[..count], writes);
+        Ok([
+            cost(false, 1)?,
+            cost(false, CONNECTIONS.into())?,
+            cost(true, 1)?,
+            cost(true, CONNECTIONS.into())?,
+        ])
+    })?;
+    Figure::print(["NBD", "NVMe", "NVMe with digests"], &measured);
+    Ok(())
+}
+
+fn cpu_us(cluster: &Cluster, connections: &mut [Connection], writes: bool) -> Result<f64> {
+    cluster.wait_destaged()?;
+    let (before, end) = (cluster.usage()?.cpu, Instant::now() + RUNTIME);
+    let work = |(connection, seed): (&mut Connection, u64)| {
+        let (mut random, mut count) = (Random::new(seed), 0);
+        while Instant::now() < end {
+            connection(writes, random.within(0..BYTES / 4096) * 4096)?;
+            count += 1;
+        }
+        Ok(count)
+    };
+    let count = std::thread::scope(|scope| {
+        let threads =
+            Vec::from_iter(connections.iter_mut().zip(1..).map(|one| scope.spawn(move || work(one))));
+        threads.into_iter().map(|thread| thread.join().expect("a client has panicked")).sum::<Result<u32>>()
+    })?;
+    Ok((cluster.usage()?.cpu - before).as_secs_f64() * 1e6 / f64::from(count))
 }

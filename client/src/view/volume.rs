@@ -15,6 +15,8 @@ pub struct VolumeView<'a> {
     /// They lost their connection with their node, and may come back.
     pub absent_clients: Option<&'a [String]>,
     pub access: &'static str,
+    /// The NVMe hosts that it is exported to.
+    pub nvme_hosts: Option<&'a [String]>,
     pub attached: Option<&'a [String]>,
     pub compression: &'static str,
     pub created_unix_ms: u64,
@@ -55,6 +57,7 @@ impl<'a> VolumeView<'a> {
     fn new(volume: Volume, status: Option<&'a VolumeStatus>) -> Self {
         Self {
             absent_clients: status.map(|status| &status.absent_clients[..]),
+            nvme_hosts: status.map(|status| &status.nvme_hosts[..]),
             policy_is_label: status.map(|status| status.policy_is_label),
             access: access_name(&volume),
             attached: status.map(|status| &status.attached[..]),

@@ -93,7 +93,7 @@ pub async fn list_gateways(context: &Context) -> Result<proto::ListGatewaysReply
     }
 }
 
-fn invalid(what: &'static str, name: &str, problem: &str) -> ApiError {
+pub(super) fn invalid(what: &'static str, name: &str, problem: &str) -> ApiError {
     let error = StateError::CatalogInvalid { what, name: name.to_owned(), problem: problem.to_owned() };
     ProposeError::Refused(error.into()).into()
 }

@@ -12,7 +12,7 @@ use super::client_addresses::for_caller;
 use super::error::ApiError;
 use super::{
     access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, losses, network, nodes,
-    policy, pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    nvme, policy, pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -185,6 +185,18 @@ calls! {
         => |node, _| buckets::list_webhooks(node).await;
     delete_webhook(DeleteWebhookRequest) -> ListWebhooksReply, needs BUCKET_RULES buckets::WEBHOOKS
         => |node, r| buckets::delete_webhook(node, r).await;
+    add_nvme_host(AddNvmeHostRequest) -> NvmeHostStatus, needs NVME nvme::WHAT
+        => |node, r, by| nvme::add_host(node, by, r).await;
+    get_nvme_host(GetNvmeHostRequest) -> NvmeHostStatus, needs NVME nvme::WHAT
+        => |node, r, by| nvme::get_host(node, by, r).await;
+    list_nvme_hosts(ListNvmeHostsRequest) -> ListNvmeHostsReply, needs NVME nvme::WHAT
+        => |node, _, by| Ok(nvme::list_hosts(node, by).await);
+    delete_nvme_host(DeleteNvmeHostRequest) -> DeleteNvmeHostReply, needs NVME nvme::WHAT
+        => |node, r| nvme::delete_host(node, r).await;
+    export_volume(ExportVolumeRequest) -> NvmeHostStatus, needs NVME nvme::WHAT
+        => |node, r, by| nvme::export(node, by, r).await;
+    unexport_volume(UnexportVolumeRequest) -> UnexportVolumeReply, needs NVME nvme::WHAT
+        => |node, r| nvme::unexport(node, r).await;
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply

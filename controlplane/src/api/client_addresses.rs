@@ -13,16 +13,6 @@ use xsan_trust::Admission;
 
 use crate::observe::Context;
 
-/// The client address of a node that shares the longest prefix with `via`, which the caller has reached.
-fn nearest(node: &Node, via: IpAddr) -> Option<IpAddr> {
-    let distance = |address: &IpAddr| match (*address, via) {
-        (IpAddr::V4(address), IpAddr::V4(via)) => u128::from(address.to_bits() ^ via.to_bits()),
-        (IpAddr::V6(address), IpAddr::V6(via)) => address.to_bits() ^ via.to_bits(),
-        _ => u128::MAX,
-    };
-    node.client_addresses.iter().copied().min_by_key(distance)
-}
-
 /// The control addresses for a file of credentials: those for clients first.
 pub fn for_credentials(state: &ClusterState) -> Vec<String> {
     let nodes = || state.map().nodes.values();
@@ -45,7 +35,7 @@ pub trait HasAddresses {
 pub fn for_caller<Reply: HasAddresses>(context: &Context, caller: &Admission, mut reply: Reply) -> Reply {
     if let Some(via) = caller.peer.via {
         let state = context.handle.state();
-        reply.replace(&|node| nearest(state.map().nodes.get(&NodeId(node))?, via));
+        reply.replace(&|node| state.map().nodes.get(&NodeId(node))?.client_address_near(via));
     }
     reply
 }
@@ -104,10 +94,10 @@ mod tests {
     fn a_caller_gets_the_address_on_its_own_network() {
         let mut node = xsan_control_core::sample::state(1, 1).map().nodes[&NodeId(1)].clone();
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
-        assert_eq!(nearest(&node, ip("10.1.0.7")), None);
+        assert_eq!(node.client_address_near(ip("10.1.0.7")), None);
         node.client_addresses = ["fd00::2", "10.1.0.2", "10.2.0.2"].map(ip).into();
         for (via, expected) in [("10.1.0.7", "10.1.0.2"), ("10.2.0.7", "10.2.0.2"), ("fd00::7", "fd00::2")] {
-            assert_eq!(nearest(&node, ip(via)), Some(ip(expected)));
+            assert_eq!(node.client_address_near(ip(via)), Some(ip(expected)));
         }
     }
 }

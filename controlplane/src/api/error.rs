@@ -48,6 +48,10 @@ pub enum ApiError {
         "volume {name} was taken over, but a node may still carry out requests of earlier clients; repeat the command"
     )]
     TakeoverLate { name: String },
+    #[error(
+        "the exports of {name} have changed, but not every node has confirmed that in time; repeat the command"
+    )]
+    ExportLate { name: String },
     #[error("volume {volume} has {blocks} blocks, so block {block} does not exist")]
     OutOfRange { volume: String, block: u64, blocks: u64 },
     #[error("nodes cannot follow feature level {level} yet: {}", nodes.join(", "))]
@@ -107,7 +111,9 @@ impl ApiError {
             Self::TaskNeeded { .. } => Code::VolumeErasing,
             Self::SnapshotLate { .. } => Code::SnapshotLate,
             Self::SnapshotUnflushed { .. } => Code::SnapshotUnflushed,
-            Self::SnapshotUndecided { .. } | Self::TakeoverLate { .. } => Code::Timeout,
+            Self::SnapshotUndecided { .. } | Self::TakeoverLate { .. } | Self::ExportLate { .. } => {
+                Code::Timeout
+            }
             Self::OutOfRange { .. } => Code::OutOfRange,
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::UpgradeUnfinished { .. } => Code::UpgradeUnfinished,
@@ -130,6 +136,7 @@ impl ApiError {
             Self::NodeNotFound { name } => format!("node {name}"),
             Self::VolumeNotFound { name }
             | Self::TakeoverLate { name }
+            | Self::ExportLate { name }
             | Self::VhostSocket { name, .. }
             | Self::NeedsSnapshot { name }
             | Self::OutOfRange { volume: name, .. } => format!("volume {name}"),

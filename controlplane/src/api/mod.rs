@@ -26,6 +26,7 @@ pub mod meta;
 mod mounts;
 mod network;
 mod nodes;
+mod nvme;
 mod placing;
 mod policy;
 mod pools;

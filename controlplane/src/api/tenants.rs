@@ -113,8 +113,11 @@ requests! {
     has_ids: false;
     GetAuthorityRequest ClusterStatusRequest GetMapRequest ListVolumesRequest ListPoliciesRequest ListTasksRequest
     ListObjectStoresRequest ListGatewaysRequest ListKeysRequest ListEventsRequest ListUsersRequest CertifyUserRequest
-    PerfStatsRequest
+    PerfStatsRequest ListNvmeHostsRequest
         => |_, _| Ok(());
+    AddNvmeHostRequest GetNvmeHostRequest DeleteNvmeHostRequest => |r, tenant| tenant.uses("NVMe host", &r.name);
+    ExportVolumeRequest UnexportVolumeRequest
+        => |r, tenant| tenant.uses_volume(&r.volume).and(tenant.uses("NVMe host", &r.host));
     CreateVolumeRequest GetVolumeRequest ResizeVolumeRequest DeleteVolumeRequest SetVolumeAccessRequest
     TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest ListMissingRequest
         => |r, tenant| tenant.uses_volume(&r.name);
@@ -224,6 +227,14 @@ replies! {
     ListBucketsReply => |r, tenant| r.buckets.retain(|one| one.bucket.as_ref().is_some_and(|bucket| tenant.owns(&bucket.name)));
     ListObjectStoresReply => |r, tenant| r.stores.retain(|store| tenant.sees_store(store));
     ListFileSnapshotsReply => |r, tenant| r.snapshots.retain(|snapshot| tenant.owns(&snapshot.name));
+    NvmeHostStatus => |r, tenant| {
+        r.exports.retain(|export| tenant.owns(&export.volume));
+        r.host.iter_mut().for_each(|host| host.volumes.clear());
+    };
+    ListNvmeHostsReply => |r, tenant| {
+        r.hosts.retain(|one| one.host.as_ref().is_some_and(|host| tenant.owns(&host.name)));
+        r.hosts.iter_mut().for_each(|host| host.filter(tenant));
+    };
     ListKeysReply => |r, tenant| r.keys.retain(|key| tenant.has_key(key));
     ListUsersReply => |r, tenant| r.users.retain(|user| tenant.caller.user.as_ref() == Some(&user.name));
     ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
@@ -235,7 +246,7 @@ replies! {
     // These are about the objects of the request, or have no name.
     Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
     ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply
+    EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply DeleteNvmeHostReply UnexportVolumeReply
         => |_, _| ();
     // No request of a tenant leads to these.
     CheckNetworkReply ListWebhooksReply

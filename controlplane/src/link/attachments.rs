@@ -6,7 +6,7 @@
 //! Knows no socket and nothing of Raft.
 //!
 //! Invariants
-//! - A volume that is open, or is being opened, is not detached.
+//! - A volume that is open, is being opened, or has the path of an NVMe host here, is not detached.
 //! - An open waits while its volume is being detached.
 //! - Nothing is attached or detached before the first status of a connection.
 
@@ -140,7 +140,9 @@ impl Attachments {
             state.claims().iter().filter(is_here).any(|claim| is_owned_by_other(volume, &claim.owner))
         };
         let is_wanted = |volume: &Volume| {
-            inner.open.contains(&volume.id) || inner.opening.contains(&volume.name) && !has_waiting(volume)
+            inner.open.contains(&volume.id)
+                || volume.has_path_at(node)
+                || inner.opening.contains(&volume.name) && !has_waiting(volume)
         };
         let mut stale = inner.attached.iter().map(|id| &volumes[id]).filter(|volume| !is_wanted(volume));
         if let Some((volume, token)) = stale.find_map(|volume| Some((volume.id, volume.token_for(node)?))) {

@@ -8,6 +8,7 @@
 pub mod attachments;
 mod clients;
 pub mod frame;
+mod nvme;
 mod peers;
 pub mod pidfd;
 pub mod server;

@@ -37,6 +37,7 @@ use xsan_protocol::proto::link_message::Body;
 
 use super::attachments::Attachments;
 use super::frame::{self, FrameError};
+use super::nvme::Reports;
 use super::pidfd::ProcessWatch;
 use super::sessions::{OPENS_MAX, WaitingOpen};
 use crate::controller::Leader;
@@ -150,13 +151,14 @@ impl LinkServer {
         let connection =
             self.link.on_hello(crate::clock::now(), process, damaged, highest, outbound.clone())?;
         tracing::info!(pid, %incarnation, "data process linked");
-        let attachments = Attachments::default();
+        let (attachments, reports) = (Attachments::default(), Reports::default());
         tokio::spawn(self.clone().watch_death(watch, incarnation));
         let result = tokio::select! {
-            result = self.read(reader, outbound, incarnation, &attachments) => result,
+            result = self.read(reader, outbound, incarnation, &attachments, &reports) => result,
             result = self.write(writer, queued, highest) => result.map_err(ConnectionError::from),
             error = self.wait_until_outdated(highest) => Err(error.into()),
             never = self.register(incarnation, flushed) => match never {},
+            never = self.keep_nvme(incarnation, &reports) => match never {},
             never = self.keep_clients(&attachments) => match never {},
             never = self.keep_attached(incarnation, &attachments) => match never {},
         };
@@ -269,14 +271,15 @@ impl LinkServer {
         state.mark_changed();
         let mut lease: watch::Receiver<Option<BootTime>> = self.link.watch_lease();
         lease.mark_changed();
-        let mut sent = ClusterMap::default();
+        let (mut sent, mut sent_nvme) = (ClusterMap::default(), 0);
         loop {
             let message = tokio::select! {
                 // Send a map before the leases that were granted under it.
                 biased;
                 changed = state.changed() => {
                     if changed.is_err() { return Ok(()) }
-                    let map = state.borrow_and_update().map().clone();
+                    let now = state.borrow_and_update().clone();
+                    let map = now.map().clone();
                     if highest < FeatureLevel::POLICIES {
                         push(Body::Map(proto::ClusterMap::from(&map)))
                     } else {
@@ -284,7 +287,10 @@ impl LinkServer {
                             frame::write(&mut writer, &push(Body::MapChange(part))).await?;
                         }
                         sent = map;
-                        continue;
+                        if std::mem::replace(&mut sent_nvme, now.nvme().version) == now.nvme().version {
+                            continue;
+                        }
+                        push(Body::NvmeTable((**now.nvme()).clone()))
                     }
                 }
                 changed = lease.changed() => {
@@ -309,10 +315,11 @@ impl LinkServer {
         outbound: mpsc::Sender<LinkMessage>,
         incarnation: Incarnation,
         attachments: &Attachments,
+        reports: &Reports,
     ) -> Result<(), ConnectionError> {
         let (opens, waiting) = mpsc::channel(OPENS_MAX);
         tokio::select! {
-            result = self.read_messages(reader, &outbound, opens, attachments) => result,
+            result = self.read_messages(reader, &outbound, opens, attachments, reports) => result,
             () = self.serve_opens(waiting, &outbound, incarnation, attachments) => Ok(()),
         }
     }
@@ -323,6 +330,7 @@ impl LinkServer {
         outbound: &mpsc::Sender<LinkMessage>,
         opens: mpsc::Sender<WaitingOpen>,
         attachments: &Attachments,
+        reports: &Reports,
     ) -> Result<(), ConnectionError> {
         let mut failing = Vec::new();
         loop {
@@ -333,7 +341,9 @@ impl LinkServer {
                     let (process, damaged) = self.decode_hello(hello)?;
                     self.link.on_stores_open(process, damaged);
                 }
-                Body::Status(status) => {
+                Body::Status(mut status) => {
+                    let report = status.nvme.take();
+                    reports.send_if_modified(|known| std::mem::replace(known, report) != *known);
                     attachments.on_status(&status);
                     let known = std::mem::replace(&mut failing, status.failing_volumes.clone());
                     failing

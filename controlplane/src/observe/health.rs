@@ -60,7 +60,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         }
     }
     check_services(status, &mut found);
-    for (check, object, message) in [clocks::findings(survey), links::findings(survey)].concat() {
+    for (check, object, message) in
+        [clocks::findings(survey), links::findings(survey), super::nvme::findings(survey)].concat()
+    {
         found.add(check, object, message);
     }
     found.blame_links();

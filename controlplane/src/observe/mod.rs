@@ -22,6 +22,7 @@ pub mod logs;
 pub mod losses;
 pub mod missing;
 pub mod moves;
+mod nvme;
 pub mod plans;
 mod room;
 #[cfg(test)]

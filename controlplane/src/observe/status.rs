@@ -219,6 +219,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         has_lost_data: false,
         footprint: None,
         accepted_losses: state.accepted_losses(volume.id),
+        nvme_hosts: state.exported_to(volume),
         was_recovered: state.is_recovered(),
     }
 }

@@ -184,7 +184,10 @@ impl Controller {
         let started = Instant::now();
         while let Some(status) = if_found(self.client.get_volume(name).await)? {
             // The cluster refuses a locked file too. This check keeps the takeover below from a volume that is in use.
-            let mut live = Vec::new();
+            let mut live = match status.nvme_hosts[..] {
+                [] => Vec::new(),
+                _ => crate::exports::end_absent(&self.client, name, None).await?,
+            };
             for node in status.locked_by {
                 if self.client.get_node(&node).await?.state != "down" {
                     live.push(node);

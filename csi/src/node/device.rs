@@ -1,11 +1,12 @@
-//! The loop device of a volume, on its file in the directory of xsan-pool.
+//! The block device of a volume: a loop device on its file in the directory of xsan-pool, or an NVMe device.
 //!
-//! The device gets a file that is locked, and keeps it open. So the lock lasts as long as the device, without a process.
+//! A loop device gets a file that is locked, and keeps it open. So the lock lasts as long as the device, without a process.
 //! The cluster ends the lock of a silent host for another one, after it has fenced that host (`state::locks`).
 //! xsan-pool then fails all requests of the first device for good.
 //!
 //! A link in the driver's directory names the device of each volume. It is made first and removed last.
 //! The kernel confirms it by the end of the file's path: the beginning is lost with the container that opened it.
+//! The link of an NVMe device has its UUID and number too, because the device disappears when its host is fenced.
 //!
 //! Source: `include/uapi/linux/loop.h` of Linux, for the numbers.
 
@@ -35,6 +36,9 @@ const ATTEMPTS_MAX: usize = 100;
 const DETACH_WAIT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(10);
 
+/// Begins the link of an NVMe device.
+const NVME: &str = "nvme:";
+
 /// Held while a free device is chosen and taken.
 static ATTACHING: Mutex<()> = Mutex::new(());
 
@@ -43,6 +47,14 @@ pub struct Device {
     number: u64,
     volume: String,
     link: PathBuf,
+    kind: Kind,
+}
+
+enum Kind {
+    /// The path of its file ends with this text.
+    Loop(String),
+    /// The UUID of its namespace.
+    Nvme(String),
 }
 
 #[repr(align(4096))]
@@ -66,6 +78,19 @@ fn link_of(links: &Path, volume: &str) -> PathBuf {
     links.join(volume.replace('/', ":"))
 }
 
+fn parse_nvme(link: &Path) -> Option<(String, u64, PathBuf)> {
+    let mut parts = link.to_str()?.strip_prefix(NVME)?.splitn(3, ':');
+    Some((parts.next()?.to_owned(), parts.next()?.parse().ok()?, parts.next()?.into()))
+}
+
+impl Kind {
+    fn over(below: Option<&Device>, volume: &str) -> Self {
+        let name =
+            below.filter(|device| device.is_nvme()).and_then(|device| device.path.file_name()?.to_str());
+        Self::Loop(format!("/{}", name.unwrap_or(volume)))
+    }
+}
+
 pub fn remove_file(path: &Path) -> Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -74,20 +99,37 @@ pub fn remove_file(path: &Path) -> Result<()> {
 }
 
 impl Device {
-    /// Returns the device that a volume has on this host.
-    pub fn find(links: &Path, volume: &str) -> Result<Option<Self>> {
+    /// Returns the device that a volume has on this host. A loop device lies on `below`, or on the volume's file.
+    pub fn find(links: &Path, volume: &str, below: Option<&Self>) -> Result<Option<Self>> {
         let link = link_of(links, volume);
-        let found = fs::read_link(&link).and_then(|path| Ok((fs::metadata(&path)?.rdev(), path)));
-        let (number, path) = match found {
+        let found = fs::read_link(&link).and_then(|path| match parse_nvme(&path) {
+            Some((uuid, number, path)) => Ok((Kind::Nvme(uuid), number, path)),
+            None => Ok((Kind::over(below, volume), fs::metadata(&path)?.rdev(), path)),
+        });
+        let (kind, number, path) = match found {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             found => found.at(&link)?,
         };
-        let device = Self { path, number, volume: volume.to_owned(), link };
-        Ok(device.is_attached()?.then_some(device))
+        let device = Self { path, number, volume: volume.to_owned(), link, kind };
+        // A fenced NVMe device still has its mounts, unless its number belongs to another device by now.
+        let is_fenced = device.is_nvme() && device.attribute("dev")?.is_empty();
+        Ok((device.is_attached()? || is_fenced).then_some(device))
+    }
+
+    /// Records the NVMe device of a volume.
+    pub fn adopt(links: &Path, volume: &str, uuid: &str, path: PathBuf) -> Result<Self> {
+        let (link, number) = (link_of(links, volume), fs::metadata(&path).at(&path)?.rdev());
+        remove_file(&link)?;
+        symlink(format!("{NVME}{uuid}:{number}:{}", path.display()), &link).at(&link)?;
+        Ok(Self { path, number, volume: volume.to_owned(), link, kind: Kind::Nvme(uuid.to_owned()) })
+    }
+
+    pub const fn is_nvme(&self) -> bool {
+        matches!(self.kind, Kind::Nvme(_))
     }
 
     /// Gives a locked file a device. It is read-only if the file is.
-    pub fn attach(links: &Path, volume: &str, file: &File) -> Result<Self> {
+    pub fn attach(links: &Path, volume: &str, file: &File, below: Option<&Self>) -> Result<Self> {
         let (link, loops) = (link_of(links, volume), Path::new("/dev/loop-control"));
         let free = File::open(loops).at(loops)?;
         let alone = ATTACHING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -108,7 +150,13 @@ impl Device {
             // Without it, the device has one request in flight.
             control(&opened, LOOP_SET_DIRECT_IO, 1).at(&path)?;
             let number = opened.metadata().at(&path)?.rdev();
-            return Ok(Self { path, number, volume: volume.to_owned(), link });
+            return Ok(Self {
+                path,
+                number,
+                volume: volume.to_owned(),
+                link,
+                kind: Kind::over(below, volume),
+            });
         }
         Err(io::Error::from_raw_os_error(libc::EBUSY)).at(loops)
     }
@@ -126,8 +174,12 @@ impl Device {
     }
 
     fn is_attached(&self) -> Result<bool> {
-        let file = self.attribute("loop/backing_file")?;
-        Ok(file.trim_end_matches(" (deleted)").ends_with(&format!("/{}", self.volume)))
+        Ok(match &self.kind {
+            Kind::Loop(end) => {
+                self.attribute("loop/backing_file")?.trim_end_matches(" (deleted)").ends_with(end)
+            }
+            Kind::Nvme(uuid) => self.attribute("uuid")? == *uuid,
+        })
     }
 
     pub fn is_read_only(&self) -> Result<bool> {
@@ -148,6 +200,10 @@ impl Device {
             let source = io::Error::other("its device is being detached");
             return Err(Error::Broken { id: self.volume.clone(), source });
         }
+        if self.is_nvme() && !self.is_attached()? {
+            let source = io::Error::other("it is no longer exported to this host");
+            return Err(Error::Broken { id: self.volume.clone(), source });
+        }
         self.first_sector().map(drop)
     }
 
@@ -165,8 +221,11 @@ impl Device {
         File::open(&self.path).and_then(|mut opened| opened.seek(io::SeekFrom::End(0))).at(&self.path)
     }
 
-    /// Gives the device the size that the kernel knows for its file.
+    /// Gives the device the size that the kernel knows for its file. An NVMe device follows by itself.
     pub fn follow_size(&self) -> Result<()> {
+        if self.is_nvme() {
+            return Ok(());
+        }
         File::open(&self.path)
             .and_then(|opened| control(&opened, LOOP_SET_CAPACITY, 0))
             .map(drop)
@@ -197,8 +256,11 @@ impl Device {
         call(LOOP_SET_STATUS64, &mut status).map(|_| true)
     }
 
-    /// Flushes and ends the device, and with it the lock.
+    /// Flushes and ends the device, and with it the lock. The export of an NVMe device must have ended.
     pub fn detach(self) -> Result<()> {
+        if self.is_nvme() {
+            return remove_file(&self.link);
+        }
         // A fenced device must end too, and a second attempt would save nothing.
         if let Err(error) = self.flush() {
             tracing::warn!(

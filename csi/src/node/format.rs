@@ -43,36 +43,60 @@ pub fn run(program: &str, options: &[&str], paths: &[&Path]) -> Result<String> {
     run_accepting(program, options, paths, &[0])
 }
 
-fn is_marked(file: &File, path: &Path) -> Result<bool> {
-    Ok(kernel::present_attributes(file).at(path)?.stx_gid == GROUP_WHILE_FORMATTING)
+/// The way to the properties of a volume that its device does not show.
+pub trait Origin {
+    fn group(&self) -> Result<u32>;
+    fn set_group(&self, gid: u32) -> Result<()>;
+    /// Whether the volume is one hole.
+    fn is_empty(&self) -> Result<bool>;
+    fn empty(&self, size_bytes: u64) -> Result<()>;
+
+    /// Declares the content of the volume to be data, before a pod can write to it.
+    fn unmark(&self) -> Result<()> {
+        if self.group()? == GROUP_WHILE_FORMATTING { self.set_group(0) } else { Ok(()) }
+    }
 }
 
-/// Declares the content of a volume to be data, before a pod can write to it.
-pub fn unmark(file: &File, path: &Path) -> Result<()> {
-    if is_marked(file, path)? { fchown(file, None, Some(0)).at(path) } else { Ok(()) }
+/// The locked file of a loop device, and its path.
+impl Origin for (&File, &Path) {
+    fn group(&self) -> Result<u32> {
+        Ok(kernel::present_attributes(self.0).at(self.1)?.stx_gid)
+    }
+
+    fn set_group(&self, gid: u32) -> Result<()> {
+        fchown(self.0, None, Some(gid)).at(self.1)
+    }
+
+    fn is_empty(&self) -> Result<bool> {
+        kernel::is_empty(self.0).at(self.1)
+    }
+
+    fn empty(&self, size_bytes: u64) -> Result<()> {
+        kernel::empty(self.0, size_bytes).at(self.1)
+    }
 }
 
-/// Returns the file system of a volume, after it has made one on an empty volume. The device has locked `file`.
+/// Returns the file system of a volume, after it has made one on an empty volume. No other host may write to it.
 ///
 /// `wanted`: `None` accepts both kinds, and makes ext4.
-pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -> Result<Format> {
+pub fn prepare(id: &str, origin: &dyn Origin, device: &Device, wanted: Option<Format>) -> Result<Format> {
     let refuse = |found: &str| Error::Content {
         id: id.to_owned(),
         found: found.to_owned(),
         wanted: wanted.map_or("ext4 or xfs", Format::name),
     };
-    if !kernel::is_empty(file).at(&device.path)? {
+    if !origin.is_empty()? {
         // blkid ends with 2 if it finds nothing.
         let options = ["-p", "-o", "value", "-s", "TYPE", "-s", "PTTYPE"];
         let found = run_accepting("blkid", &options, &[&device.path], &[0, 2])?;
         let found = found.lines().next().unwrap_or_default();
         let is_complete =
             !found.is_empty() && (found != "xfs" || device.first_sector()?[XFS_IN_PROGRESS] == 0);
-        if is_complete || !is_marked(file, &device.path)? {
+        if is_complete || origin.group()? != GROUP_WHILE_FORMATTING {
             let format = Format::named(found).filter(|format| wanted.is_none_or(|wanted| wanted == *format));
             let format = format.ok_or_else(|| refuse(if found.is_empty() { "other data" } else { found }))?;
             if !device.is_read_only()? {
-                unmark(file, &device.path)?;
+                origin.unmark()?;
             }
             return Ok(format);
         }
@@ -81,7 +105,7 @@ pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -
         return Err(refuse("nothing"));
     }
     let format = wanted.unwrap_or(Format::Ext4);
-    fchown(file, None, Some(GROUP_WHILE_FORMATTING)).at(&device.path)?;
+    origin.set_group(GROUP_WHILE_FORMATTING)?;
     // Blocks of a page spare the cluster a read for each write.
     let made = match format {
         Format::Ext4 => run("mkfs.ext4", &["-q", "-F", "-b4096", "-m0", "-Enodiscard"], &[&device.path]),
@@ -89,12 +113,10 @@ pub fn prepare(id: &str, file: &File, device: &Device, wanted: Option<Format>) -
     };
     if let Err(error) = made.and_then(|_| device.flush()) {
         // The mark stays if the volume cannot be emptied now.
-        let _ = kernel::empty(file, device.size_bytes()?)
-            .at(&device.path)
-            .and_then(|()| unmark(file, &device.path));
+        let _ = origin.empty(device.size_bytes()?).and_then(|()| origin.unmark());
         return Err(error);
     }
-    unmark(file, &device.path).map(|()| format)
+    origin.unmark().map(|()| format)
 }
 
 /// Held while an unmounted ext4 grows. That has no journal, so the end of the container would damage it.

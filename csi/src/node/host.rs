@@ -14,7 +14,8 @@ use tokio::runtime::Handle;
 use xsan_client::ControlClient;
 
 use super::device::{Device, remove_file};
-use super::{format, group};
+use super::format::{self, Origin};
+use super::{group, nvme};
 use crate::error::{At, Error, Result};
 use crate::ids::VolumeId;
 use crate::kernel::{self, FUSE_KIND, Mount};
@@ -100,8 +101,16 @@ impl Host {
         })
     }
 
+    fn device(&self, name: &str) -> Result<Option<Device>> {
+        Device::find(&self.links, name, None)
+    }
+
+    fn exported<'a>(&'a self, name: &'a str) -> nvme::Volume<'a> {
+        nvme::Volume { client: &self.client, host: &self.name, name }
+    }
+
     fn view(&self, name: &str) -> Result<Option<Device>> {
-        match Device::find(&self.views, name)? {
+        match Device::find(&self.views, name, self.device(name)?.as_ref())? {
             // After a crash, the link may name the next device of the same volume.
             Some(view) if view.is_read_only()? => Ok(Some(view)),
             _ => Ok(None),
@@ -110,8 +119,7 @@ impl Host {
 
     /// The devices of a volume on this host. The one with the lock comes last.
     fn devices(&self, name: &str) -> Result<Vec<Device>> {
-        let mut devices =
-            Vec::from_iter(self.view(name)?.into_iter().chain(Device::find(&self.links, name)?));
+        let mut devices = Vec::from_iter(self.view(name)?.into_iter().chain(self.device(name)?));
         devices.dedup_by(|one, other| one.path == other.path);
         Ok(devices)
     }
@@ -128,7 +136,7 @@ impl Host {
 
     fn staged(&self, id: &VolumeId, staging: &Path, form: Form) -> Result<Option<Staged>> {
         if form == Form::Device {
-            return Ok(Device::find(&self.links, id.name())?.map(Staged::Device));
+            return Ok(self.device(id.name())?.map(Staged::Device));
         }
         Ok(self.mounted(id, staging)?.map(|(staged, _)| staged))
     }
@@ -185,18 +193,25 @@ impl Host {
     fn attach_and_mount(&self, id: &VolumeId, staging: &Path, capability: &Capability) -> Result<()> {
         // A process may have ended between the device and its mount.
         self.unstage(id, staging)?;
-        let file = self.open_locked(id.name(), capability)?;
-        let work = || {
-            let device = Device::attach(&self.links, id.name(), &file)?;
+        let mount = |device: Device, origin: &dyn Origin| {
             let wanted = match capability.form {
-                Form::Device => return Ok(()),
+                Form::Device if capability.is_read_only => return Ok(()),
+                Form::Device => return origin.unmark(),
                 Form::Formatted(format) => Some(format),
                 Form::Directory | Form::Files => None,
             };
-            let found = format::prepare(id.name(), &file, &device, wanted)?;
+            let found = format::prepare(id.name(), origin, &device, wanted)?;
             format::mount(&device, found, staging, &capability.options)
         };
-        work().inspect_err(|_| {
+        let result = if capability.is_nvme {
+            let volume = self.exported(id.name());
+            volume.attach(&self.links, capability).and_then(|device| mount(device, &volume))
+        } else {
+            let (file, path) = (self.open_locked(id.name(), capability)?, self.pools.join(id.name()));
+            Device::attach(&self.links, id.name(), &file, None)
+                .and_then(|device| mount(device, &(&file, &*path)))
+        };
+        result.inspect_err(|_| {
             if let Err(error) = self.unstage(id, staging) {
                 tracing::error!(code = error.code().number(), "{id} stays locked by this host: {error}");
             }
@@ -237,13 +252,18 @@ impl Host {
         }
         // The device takes its size from the kernel's cache, which this refreshes.
         kernel::present_attributes(&file).at(&path)?;
-        if capability.form == Form::Device && !capability.is_read_only {
-            format::unmark(&file, &path)?;
-        }
         Ok(file)
     }
 
-    pub fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {
+    /// Unstages a volume. A boot has removed its link, but not its export.
+    pub fn release(&self, id: &VolumeId, staging: &Path) -> Result<()> {
+        if matches!(id, VolumeId::Block(_)) && self.device(id.name())?.is_none() {
+            self.exported(id.name()).end_forgotten();
+        }
+        self.unstage(id, staging)
+    }
+
+    fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {
         if let VolumeId::Files(_) = id {
             // The mounts of pods keep their own process, so they do not mind.
             return self.mounted(id, staging)?.map_or(Ok(()), |_| unmount_everywhere(staging));
@@ -254,7 +274,12 @@ impl Host {
             return Err(Error::Published { id: id.to_string(), path: other.path.clone() });
         }
         mounts.iter().try_for_each(|mount| unmount_everywhere(&mount.path))?;
-        devices.into_iter().try_for_each(Device::detach)
+        devices.into_iter().try_for_each(|device| {
+            if device.is_nvme() {
+                self.exported(id.name()).end()?;
+            }
+            device.detach()
+        })
     }
 
     pub fn publish(
@@ -287,7 +312,17 @@ impl Host {
                 match self.view(id.name())? {
                     _ if !is_read_only || device.is_read_only()? => device.path,
                     Some(view) => view.path,
-                    None => Device::attach(&self.views, id.name(), &self.open(id.name(), false)?)?.path,
+                    None => {
+                        let file = match device.is_nvme() {
+                            true => File::options()
+                                .read(true)
+                                .custom_flags(libc::O_DIRECT)
+                                .open(&device.path)
+                                .at(&device.path)?,
+                            false => self.open(id.name(), false)?,
+                        };
+                        Device::attach(&self.views, id.name(), &file, Some(&device))?.path
+                    }
                 }
             }
             Some(staged) => {
@@ -344,13 +379,16 @@ impl Host {
             Some((Staged::Files(_), _)) => return Ok(required_bytes),
             // kubelet may name a link to a raw device, or its empty staging directory.
             None if path.exists() && matches!(id, VolumeId::Block(_)) => {
-                (Device::find(&self.links, id.name())?.ok_or_else(not_mounted)?, String::new())
+                (self.device(id.name())?.ok_or_else(not_mounted)?, String::new())
             }
             None => return Err(not_mounted()),
         };
-        let file = self.open(id.name(), false)?;
-        let has_grown =
-            || Ok((kernel::present_attributes(&file).at(path)?.stx_size >= required_bytes).then_some(()));
+        let file = (!device.is_nvme()).then(|| self.open(id.name(), false)).transpose()?;
+        let size_bytes = || match &file {
+            Some(file) => Ok(kernel::present_attributes(file).at(path)?.stx_size),
+            None => device.size_bytes(),
+        };
+        let has_grown = || Ok((size_bytes()? >= required_bytes).then_some(()));
         settled(has_grown)?
             .ok_or_else(|| Error::OutOfRange(format!("{id} has fewer than {required_bytes} bytes")))?;
         self.devices(id.name())?.iter().try_for_each(Device::follow_size)?;

@@ -3,11 +3,15 @@
 //! A gateway turns each request of its protocol into a `volume::request::BlockRequest`.
 //! - `pieces` cuts long requests, and `limits` makes them wait for the volume's limits.
 //! - `budget` bounds the operations and buffers of each connection, and shares the shard's buffers.
+//! - `accept` spreads the connections of sockets over the shards, and `outbox` sends their replies.
 
+pub mod accept;
 pub mod budget;
 mod counters;
 pub mod limits;
 pub mod nbd;
+pub mod nvme;
+mod outbox;
 pub mod pieces;
 pub mod vhost;
 

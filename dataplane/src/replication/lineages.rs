@@ -344,6 +344,7 @@ impl LineageState {
                 [] => tokens.push((volume.handle.as_token(), handle)),
                 listed => tokens.extend(listed.iter().map(|token| (*token, handle))),
             }
+            tokens.extend(volume.path_tokens().map(|token| (token, handle)));
         }
         if Mutation::FencedWriterKept.is_on() {
             let is_there = |handle| tokens.iter().any(|(_, there)| *there == handle);

@@ -34,7 +34,7 @@ use super::failures::Failures;
 use super::incarnation;
 use super::link::{self, LinkSender};
 use super::mailbox::{Inbox, MeshEnd, mesh};
-use super::sockets::{self, Inherited, NbdSockets};
+use super::sockets::{self, ClientSockets, Inherited};
 use super::stores::{BrokenStore, StorePlan, wall_clock_ns};
 use super::tasks::{self, Connections};
 use super::topology::{self, Core};
@@ -51,7 +51,7 @@ use crate::disk::ring::RingError;
 use crate::disk::runtime::{Runtime, spawn};
 use crate::gateway::budget::Share;
 use crate::gateway::limits::Sharing;
-use crate::gateway::{nbd, vhost};
+use crate::gateway::{nbd, nvme, vhost};
 use crate::net::connection::Memory;
 use crate::replication::{Driver, Replication};
 use crate::stats::Stats;
@@ -95,6 +95,7 @@ struct ShardPlan {
     ledger: Arc<Ledger>,
     guard: Guard,
     nbd: Arc<nbd::Counters>,
+    nvme: Arc<nvme::Target>,
     vhost: vhost::Shards<VolumeClient>,
     accounts: Accounts,
     mesh: MeshEnd<Message>,
@@ -171,6 +172,7 @@ impl Process {
             stores: Vec::new(),
             opens_stores: true,
         };
+        let nvme = Arc::new(nvme::Target::new(config.numeric_id, incarnation, shard_count));
         let (mut inboxes, mut openers) = (Vec::new(), Vec::new());
         for (index, (core, mesh)) in
             cores.into_iter().zip(mesh(usize::from(shard_count), MESH_CAPACITY)).enumerate()
@@ -195,6 +197,7 @@ impl Process {
                 ledger: ledger.clone(),
                 guard: guard.clone(),
                 nbd: counters.clone(),
+                nvme: nvme.clone(),
                 vhost: vhost.clone(),
                 accounts: accounts.clone(),
                 mesh,
@@ -301,17 +304,19 @@ fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
         } else if !config.dataplane.poll.is_zero() && plan.shard == ShardIndex(0) {
             tracing::warn!("dataplane.poll has no effect, because it needs io_uring");
         }
-        let nbd = match plan.shard {
-            ShardIndex(0) => Some(sockets::open_nbd(&config, std::mem::take(&mut plan.inherited)).await?),
+        let sockets = match plan.shard {
+            ShardIndex(0) => {
+                Some(sockets::open_for_clients(&config, std::mem::take(&mut plan.inherited)).await?)
+            }
             _ => None,
         };
-        spawn(assemble(plan, pool, nbd).run()).await;
+        spawn(assemble(plan, pool, sockets).run()).await;
         Ok(())
     })
 }
 
 /// Builds the shard and starts its tasks.
-fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<NbdSockets>) -> Shard {
+fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Option<ClientSockets>) -> Shard {
     let config = plan.config.clone();
     let identity = Rc::new(Identity {
         node: config.numeric_id,
@@ -371,6 +376,18 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         let shard = (plan.vhost.clone(), usize::from(plan.shard.0));
         vhost::Gateway::new(client.clone(), options, plan.nbd.clone(), share.clone(), shard)
     };
+    let nvme = {
+        let events = handle.clone();
+        let report_now = move || events.push(Event::SendMessage(ShardIndex(0), Message::StatusDue));
+        nvme::Gateway::new(
+            client.clone(),
+            options.clone(),
+            plan.nbd.clone(),
+            share.clone(),
+            plan.nvme.clone(),
+            report_now,
+        )
+    };
     let gateway = nbd::Gateway::with_share(client.clone(), options, plan.nbd.clone(), share);
     let control = (plan.shard == ShardIndex(0)).then(|| start_link(&plan, &handle));
     Shard {
@@ -378,7 +395,8 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, nbd_sockets: Option<
         handle,
         client,
         gateway,
-        nbd_sockets,
+        client_sockets,
+        nvme,
         vhost,
         sharing: Sharing::new(config.numeric_id, plan.nbd, os::boottime_ns()),
         driver: Driver::new(replication),

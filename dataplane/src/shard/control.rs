@@ -329,6 +329,10 @@ impl Control {
             Some(Body::ChangeDevice(proto::ChangeDeviceRequest { change: Some(change), .. })) => {
                 Outcome::Device(DeviceCommand::Change { request_id, change })
             }
+            Some(Body::NvmeTable(table)) => {
+                let table = Arc::new(table);
+                self.to_all(|| Message::NvmeTable(table.clone()))
+            }
             Some(Body::UsageRequest(_)) => self.ask_usage(request_id),
             Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),
             Some(Body::BlockQuery(query)) => {
@@ -526,6 +530,10 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
     all.no_io_uring = one.no_io_uring;
+    // Only shard 0 reports these.
+    all.nvme = all.nvme.take().or(one.nvme);
+    all.nvme_problem += &one.nvme_problem;
+    all.nvme_stranded.extend(one.nvme_stranded);
     all.searched = all.searched.min(one.searched);
     all.unfinished.extend(&one.unfinished);
 }

@@ -13,7 +13,7 @@ use super::boot::{BootError, Handover};
 use super::devices::DeviceNews;
 use super::stores::OpenStore;
 use crate::disk::region::Region;
-use crate::gateway::nbd;
+use crate::gateway::accept;
 use crate::net::frame::Frame;
 use crate::replication::{Reply, Request, ScrubOrder, Served, UsagePart, Weights};
 use crate::stats::Stats;
@@ -105,7 +105,11 @@ pub enum Message {
         weights: Weights,
     },
     /// From shard 0, which accepts connections: serve this client of the NBD gateway.
-    Client(nbd::Client),
+    Client(accept::Client),
+    /// The same for the NVMe gateway.
+    NvmeClient(accept::Client),
+    /// From shard 0: the present NVMe hosts.
+    NvmeTable(Arc<proto::NvmeTable>),
     /// From the thread that has opened the receiver's stores.
     StoresOpen(Box<Handover>),
     /// To shard 0: every shard has its stores, or the devices have changed since.

@@ -36,7 +36,7 @@ use crate::disk::os;
 use crate::disk::ring::{Completed, DiskRing};
 use crate::disk::write_cache::WriteCache;
 use crate::gateway::limits::Sharing;
-use crate::gateway::{nbd, vhost};
+use crate::gateway::{nbd, nvme, vhost};
 use crate::hash::DeterministicMap;
 use crate::io::DiskAction;
 use crate::net::connection::Outbox;
@@ -168,7 +168,8 @@ pub struct Shard {
     client: VolumeClient,
     gateway: nbd::Gateway<VolumeClient>,
     /// Sockets whose clients still wait in the kernel's queue. Only shard 0 has them, and only at the start.
-    nbd_sockets: Option<sockets::NbdSockets>,
+    client_sockets: Option<sockets::ClientSockets>,
+    nvme: nvme::Gateway,
     vhost: vhost::Gateway<VolumeClient>,
     /// Shares the limits of volumes with other nodes. Only shard 0 uses it.
     sharing: Sharing,

@@ -137,7 +137,7 @@ impl Shard {
         let stats = self.stats.borrow();
         let refused = stats.volumes.refused_lately(os::boottime_ns()).map(|(volume, age)| (volume.0, age));
         let (searched, unfinished) = self.driver.replication.searched().unwrap_or_default();
-        proto::DataStatus {
+        let mut status = proto::DataStatus {
             map_version: self.map.version.0,
             stores: open.chain(self.broken_stores.iter().map(BrokenStore::message)).collect(),
             resync_bytes_moved: replication.counters.resync_bytes_moved,
@@ -169,7 +169,11 @@ impl Shard {
             no_io_uring: self.no_io_uring.as_ref().map(|no| format!("{}; {}", no.cause, no.remedy)),
             // Shard 0 adds the open volumes of all shards.
             ..proto::DataStatus::default()
+        };
+        if self.control.is_some() {
+            self.nvme.report(&mut status);
         }
+        status
     }
 
     /// The used space of each store whose use has changed. Reported at most once in each interval.

@@ -1,6 +1,6 @@
 //! The listening sockets of the data process: inherited from xsan-node, or bound by the process itself.
 //!
-//! The NBD sockets belong to xsan-node, so that clients wait while the data process restarts.
+//! The sockets for clients belong to xsan-node, so that clients wait while the data process restarts.
 //! An earlier xsan-node passes none, and neither does an operator who starts the process by hand.
 //! Used by `boot`.
 
@@ -12,11 +12,14 @@ use std::time::{Duration, Instant};
 
 use monoio::net::{TcpListener, UnixListener};
 use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::{InheritedSocket, NBD_TCP, NBD_UNIX, listen_for_guests};
+use xsan_nodekit::sockets::{
+    InheritedSocket, NBD_TCP, NBD_UNIX, NVME_TCP, listen_for_guests, listen_for_nvme,
+};
 
 use super::boot::BootError;
 use crate::disk::driver::for_runtime;
 use crate::disk::os;
+use crate::gateway::nvme;
 use crate::net::listener::{self, BindError};
 
 /// Longest wait for a port that is in use, and the interval of the attempts.
@@ -50,10 +53,11 @@ impl Inherited {
 }
 
 /// Only shard 0 has these sockets. It accepts for all shards.
-pub struct NbdSockets {
-    /// One for each address of the node.
+pub struct ClientSockets {
+    /// The NBD port, at each address of the node.
     pub tcp: Vec<TcpListener>,
     pub unix: UnixListener,
+    pub nvme: nvme::Ports,
 }
 
 /// Binds a port. The kernel frees the ports of a killed process some milliseconds after its end, with its rings.
@@ -69,8 +73,8 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, BindError> {
     }
 }
 
-/// Takes the inherited NBD sockets, and binds those that are missing.
-pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSockets, BootError> {
+/// Takes the inherited sockets, and binds those that are missing.
+pub async fn open_for_clients(config: &NodeConfig, inherited: Inherited) -> Result<ClientSockets, BootError> {
     let address = SocketAddr::new(config.cluster.bind_ip, config.dataplane.nbd_port);
     let path = &config.cluster.nbd_socket();
     let Inherited(mut inherited) = inherited;
@@ -89,8 +93,28 @@ pub async fn open_nbd(config: &NodeConfig, inherited: Inherited) -> Result<NbdSo
     };
     let unix = unix.and_then(for_runtime).and_then(UnixListener::from_std);
     let unix = unix.map_err(|source| BootError::Path { path: path.to_owned(), source })?;
+    let nvme = inherited.extract_if(.., |name, _| name.starts_with(NVME_TCP));
+    let nvme = open_nvme(config, nvme.map(|(_, socket)| socket.into()).collect());
+    let nvme = nvme.map_err(|source| BootError::System { what: "listening for NVMe", source })?;
     for name in inherited.keys() {
         tracing::warn!(name, "this release does not serve a socket of xsan-node");
     }
-    Ok(NbdSockets { tcp, unix })
+    Ok(ClientSockets { tcp, unix, nvme })
+}
+
+fn open_nvme(config: &NodeConfig, mut sockets: Vec<std::net::TcpListener>) -> io::Result<nvme::Ports> {
+    let has = |sockets: &[std::net::TcpListener], port| {
+        sockets.iter().any(|one| one.local_addr().is_ok_and(|at| at.port() == port))
+    };
+    let (bound, problems) = listen_for_nvme(config, |port| has(&sockets, port));
+    sockets.extend(bound);
+    let [port, discovery_port] = [config.dataplane.nvme_port, config.dataplane.nvme_discovery_port]
+        .map(|port| if has(&sockets, port) { port } else { 0 });
+    let listeners = sockets.into_iter().map(|socket| for_runtime(socket).and_then(TcpListener::from_std));
+    Ok(nvme::Ports {
+        listeners: listeners.collect::<Result<_, _>>()?,
+        port,
+        discovery_port,
+        problem: problems.join("; "),
+    })
 }

@@ -517,6 +517,7 @@ impl Shard {
                     self.ask_for_device_changes();
                     self.client.end_slow_local_reads();
                     self.client.flush_idle();
+                    self.nvme.review();
                 }
                 let report = Box::new(self.answer(question));
                 self.send_message(from, Message::Report { number, report });
@@ -546,8 +547,11 @@ impl Shard {
             }
             Message::CountUsage(number) => self.request_usage(number),
             Message::Client(client) => self.gateway.serve_client(client),
+            Message::NvmeClient(client) => self.nvme.serve_client(client),
+            Message::NvmeTable(table) => self.nvme.on_table(table),
             Message::CloseGateways => {
                 self.gateway.stop();
+                self.nvme.stop();
                 self.vhost.stop();
             }
             Message::Shutdown => self.shut_down(),

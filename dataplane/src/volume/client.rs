@@ -181,6 +181,15 @@ impl VolumeClient {
         }
     }
 
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.transport.map()
+    }
+
+    /// Whether the node's lease is valid.
+    pub fn has_lease(&self) -> bool {
+        self.transport.has_lease()
+    }
+
     /// Takes a newer map.
     pub fn on_map(&self, map: &ClusterMap) {
         self.pending.on_map(map);
@@ -209,7 +218,7 @@ impl VolumeClient {
 
     /// Enters a part of a request into that list. The node's own work has no client, and is left out.
     fn begin_wait(&self, context: &Context) -> Option<Wait<'_>> {
-        let since_ns = context.deadline_ns - IO_TIMEOUT.as_nanos() as u64;
+        let since_ns = context.deadline_ns - context.client.timeout().as_nanos() as u64;
         context.client.connection().get().map(|_| self.waits.begin(context.volume, since_ns))
     }
 
@@ -248,7 +257,8 @@ impl VolumeClient {
         }
         let connection = request.client.connection().get_or_init(|| {
             let client = || Writer::of(request.client.peer, &map, self.transport.node());
-            self.dirty.connect(volume.id, if is_internal(&volume.name) { Writer::Service } else { client() })
+            let inherits_nothing = is_internal(&volume.name) || request.client.peer.is_nvme;
+            self.dirty.connect(volume.id, if inherits_nothing { Writer::Service } else { client() })
         });
         match request.operation {
             BlockOperation::Read if request.offset < PAGE_SIZE as u64 => connection.on_start_read(),
@@ -267,13 +277,13 @@ impl VolumeClient {
             durability: volume.durability,
             is_urgent: self.minimums.is_behind(volume.id),
             iops_min: volume.limits.iops_min,
-            deadline_ns: self.deadline_ns(),
+            deadline_ns: self.deadline_ns(&client),
             client,
         }
     }
 
-    pub(super) fn deadline_ns(&self) -> u64 {
-        self.transport.now_ns() + IO_TIMEOUT.as_nanos() as u64
+    pub(super) fn deadline_ns(&self, client: &Client) -> u64 {
+        self.transport.now_ns() + client.timeout().as_nanos() as u64
     }
 
     /// Sends `operation` to the group's present primary, and returns its node.
@@ -380,7 +390,7 @@ impl VolumeClient {
                 return context.check_client();
             }
         }
-        tracing::warn!(cause = %code, seconds = IO_TIMEOUT.as_secs(), "a request timed out");
+        tracing::warn!(cause = %code, seconds = context.client.timeout().as_secs(), "a request timed out");
         let is_lost = code == Code::ChecksumMismatch && self.has_all_replicas(context);
         Err(if is_lost { Code::PagesLost } else { Code::Timeout })
     }
@@ -434,7 +444,7 @@ impl VolumeClient {
                 && let Some(operation) = operations.next()
             {
                 let (this, failed) = (self.clone(), failed.clone());
-                let context = Context { deadline_ns: self.deadline_ns(), ..context.clone() };
+                let context = Context { deadline_ns: self.deadline_ns(&context.client), ..context.clone() };
                 in_flight.push_back(spawn(async move {
                     let result = this.carry_out(&context, operation, &failed).await;
                     failed.set(failed.get().or(result.as_ref().err().copied()));

@@ -113,7 +113,7 @@ impl VolumeClient {
     /// The part was refused for good, or the time is over. No copy of the operation can take effect any more.
     pub async fn place(&self, operation: GroupOperation) -> Result<(), Code> {
         let key = operation.key().expect("a part belongs to a block");
-        let deadline_ns = self.deadline_ns();
+        let deadline_ns = self.deadline_ns(&super::request::Client::default());
         let mut backoff = BACKOFF;
         loop {
             let map = self.transport.map();

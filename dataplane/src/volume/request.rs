@@ -5,9 +5,11 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
+use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::map::Limits;
 
 use super::ledger::Connection;
@@ -19,6 +21,9 @@ use crate::disk::buffers::Buffer;
 /// So at most `ZEROES_PARTS_MAX` parts of a request are in flight at once.
 pub const ZEROES_BYTES: usize = 128 * 1024;
 pub const ZEROES_PARTS_MAX: usize = 4;
+
+/// The request of an NVMe host ends well before the 30 s after which the host gives it up.
+pub const NVME_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request to one volume. Reads and writes have at most `FRAME_DATA_MAX` bytes, others any length.
 #[derive(Clone, Debug)]
@@ -53,9 +58,16 @@ pub struct Peer {
     pub address: Option<IpAddr>,
     /// The process of a client on a Unix socket. 0: unknown.
     pub pid: u32,
+    /// It is an NVMe host, which changes its node without a new open. So the cluster keeps its losses, and not this node.
+    pub is_nvme: bool,
 }
 
 impl Client {
+    /// The time for which its requests are retried.
+    pub(super) const fn timeout(&self) -> Duration {
+        if self.peer.is_nvme { NVME_TIMEOUT } else { IO_TIMEOUT }
+    }
+
     pub fn new(token: FencingToken, peer: Peer) -> Self {
         Self { token, peer, ..Self::default() }
     }

@@ -31,6 +31,7 @@ pub enum Writer {
     /// Any client on a host. `None`: this host. `boot` is 0 unless the host is a node.
     Host { address: Option<IpAddr>, boot: u64 },
     /// A service on its hidden volume. It replays its log for each connection, so it inherits nothing.
+    /// An NVMe host counts as one too, because the cluster state passes its losses on.
     Service,
 }
 

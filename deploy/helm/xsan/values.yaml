@@ -59,7 +59,8 @@ sidecars:
 # Tells backup programs the changed blocks of snapshots. Install the CRD SnapshotMetadataService first.
 changedBlocks: false
 
-# Further keys of a class: policy, fsType (ext4, xfs or xsan), fileSystem, mountOptions, reclaimPolicy, isDefault, annotations.
+# Further keys of a class: policy, fsType (ext4, xfs or xsan), transport (loop or nvme), fileSystem, mountOptions,
+# reclaimPolicy, isDefault, annotations.
 storageClasses:
   - name: xsan
   - name: xsan-xfs

@@ -23,6 +23,8 @@ use xsan_s3::{publicity, restore};
 use super::{info, object, replies};
 
 const MARK_START: &str = "backup-";
+/// The document that names the object of an unfinished restore. Clients could put such an object themselves.
+const RESTORE: &str = "restore";
 const MARKS_MAX: usize = 256;
 /// Calls for the parts of a value in flight.
 const CALLS_MAX: usize = 16;
@@ -44,14 +46,19 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
     let state = open(gateway, name).await?.call(GetBucket {}).await?;
     let (counts, mut record) = (state.counts.unwrap_or_default(), state.record.unwrap_or_default());
     let marks =
-        record.documents.extract_if(.., |name, _| name.starts_with(MARK_START)).map(|(name, text)| BackupMark {
-            name,
-            created_unix_ms: str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).unwrap_or(0),
+        record.documents.extract_if(.., |name, _| name.starts_with(MARK_START)).map(|(name, text)| {
+            BackupMark {
+                name,
+                created_unix_ms: str::from_utf8(&text).ok().and_then(|text| text.parse().ok()).unwrap_or(0),
+            }
         });
     let mut marks = Vec::from_iter(marks);
     marks.sort_by(|a, b| (a.created_unix_ms, &a.name).cmp(&(b.created_unix_ms, &b.name)));
+    let restore_key =
+        String::from_utf8_lossy(&record.documents.remove(RESTORE).unwrap_or_default()).into_owned();
     Ok(proto::SavedBucket {
         marks,
+        restore_key,
         rules: restore::rules(&record),
         counters: vec![counts.counters.values().sum(), counts.values, counts.earlier_values],
         has_access_policy: publicity::has_policy(&record),
@@ -103,6 +110,7 @@ pub async fn list(
             SavedValue {
                 key: item.key.clone(),
                 id: value.id,
+                restored_id: value.restored_id,
                 size_bytes: value.size_bytes,
                 modified_unix_ms: value.modified_unix_ms,
                 is_delete_marker: value.is_delete_marker,
@@ -195,15 +203,18 @@ pub async fn restore_settings(
     gateway: &Gateway,
     request: &proto::RestoreBucketRequest,
 ) -> Result<(), Refusal> {
-    let proto::RestoreBucketRequest { name, record, with_rules, last_key } = request;
+    let proto::RestoreBucketRequest { name, record, with_rules, key, is_last } = request;
     let (bucket, saved): (_, BucketRecord) =
         (open(gateway, name).await?, decode(&format!("bucket {name}"), record)?);
-    if last_key.is_empty() {
+    let note = |text| bucket.call(Configure { document: RESTORE.to_owned(), text, ..Configure::default() });
+    if !is_last {
+        note(Some(key.clone().into())).await?;
         return bucket.call(restore::preparation(&saved, *with_rules)).await.map(drop);
     }
     for change in restore::completion(name, saved, *with_rules) {
         bucket.call(change).await?;
     }
     // It was put before the bucket had versions.
-    delete(&bucket, last_key.clone(), Some(0), Rule::default()).await
+    delete(&bucket, key.clone(), Some(0), Rule::default()).await?;
+    note(None).await.map(drop)
 }

@@ -8,7 +8,8 @@ use tonic::Streaming;
 use xsan_meta_core::limits::PARTS_MAX;
 use xsan_meta_core::proto::complete_upload::NamedPart;
 use xsan_meta_core::proto::{
-    AbortUpload, Attributes, BeginUpload, CompleteUpload, Condition, Part, Refusal, Rule, Stored, Tag,
+    AbortUpload, Attributes, BeginUpload, CompleteUpload, Condition, Part, Refusal, Restored, Rule, Stored,
+    Tag,
 };
 use xsan_meta_gateway::{Bucket, Content, Gateway, Writer};
 use xsan_protocol::error::Code;
@@ -62,16 +63,16 @@ pub async fn run(
     check(&head, &object)?;
     // A write that names no version has seen none.
     let seen = Some(seen(&object, &head.seen)?.unwrap_or_default());
-    let absent = || Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() };
     let condition = head.metadata.as_ref().map(|all| match all.replaced_etag.as_str() {
-        "" => absent(),
+        "" => Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() },
         etag => Condition { if_match: vec![etag.to_owned()], ..Condition::default() },
     });
     let (mut rule, mut saved) = (Rule { seen, request: head.request, condition, ..Rule::default() }, None);
     if let Some(restored) = head.restored.as_ref().filter(|_| is_restore) {
         let value = &saved.insert(Saved::decode(&object, restored)?).value;
-        rule.restored_unix_ms = Some(value.modified_unix_ms);
-        rule.condition = (restored.is_first && !value.is_delete_marker).then(absent);
+        let (id, previous_id, unix_ms, is_null) =
+            (value.id, restored.previous_id, value.modified_unix_ms, value.is_null);
+        rule.restored = Some(Restored { id, previous_id, unix_ms, is_null });
     }
     let mut put = Put::new(gateway.bucket(&head.bucket).await?, head, saved);
     loop {

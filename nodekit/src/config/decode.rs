@@ -181,6 +181,8 @@ fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), Field
     poll(&mut fields, &mut dataplane.poll)?;
     fields.integer("port", 1..=u16::MAX, &mut dataplane.port)?;
     fields.integer("nbd_port", 1..=u16::MAX, &mut dataplane.nbd_port)?;
+    fields.integer("nvme_port", 0..=u16::MAX, &mut dataplane.nvme_port)?;
+    fields.integer("nvme_discovery_port", 0..=u16::MAX, &mut dataplane.nvme_discovery_port)?;
     fields.limited("stores", 0..=64, &mut dataplane.stores)?;
     fields.limited_size("file_size", FILE_SIZE_MIN..=FILE_SIZE_MAX, &mut dataplane.file_size)?;
     fields.end()

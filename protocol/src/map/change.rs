@@ -93,6 +93,7 @@ impl ClusterMap {
             layer_end: self.layer_end.0,
             pool_end: self.pool_end.0.into(),
             fill_limit_percent: self.fill_limit_percent.into(),
+            nvme_known: self.nvme_known.0,
             ..proto::ClusterMap::default()
         }
     }

@@ -55,6 +55,7 @@ impl ClusterMap {
         self.layer_end = Layer(message.layer_end);
         self.pool_end = PoolId(narrow(message.pool_end, "pool_end", 0)?);
         self.fill_limit_percent = narrow(message.fill_limit_percent, "fill_limit_percent", 0)?;
+        self.nvme_known = MapVersion(message.nvme_known);
         let mut taken = Taken::default();
         for one in &message.moves {
             let (from, one) = Move::from_message(one)?;
@@ -175,6 +176,7 @@ impl From<&ClusterMap> for proto::ClusterMap {
             fill_limit_percent: map.fill_limit_percent.into(),
             moves: map.moves.iter().map(|(from, one)| one.to_message(*from)).collect(),
             is_secure: false,
+            nvme_known: map.nvme_known.0,
         }
     }
 }
@@ -443,8 +445,12 @@ impl TryFrom<proto::Volume> for Volume {
         if !volume.attached_as.is_empty() && volume.attached_as.len() != volume.attached_nodes.len() {
             return Err(MapError { field: "volumes.attached_as", entry });
         }
+        if volume.nvme.as_ref().is_some_and(|namespace| namespace.uuid.len() != crate::nvme::UUID_BYTES) {
+            return Err(MapError { field: "volumes.nvme.uuid", entry });
+        }
         Ok(Self {
             id: VolumeId(volume.id),
+            nvme: volume.nvme.map(Box::new),
             name: volume.name,
             lineage: Lineage(volume.lineage),
             handle: VolumeHandle(volume.layer),
@@ -518,6 +524,7 @@ impl From<&Volume> for proto::Volume {
             has_lost_blocks: volume.has_lost_blocks,
             lost_groups: volume.lost_groups.iter().map(|group| group.0).collect(),
             writers_since: volume.writers_since.map_or(0, |since| since.0),
+            nvme: volume.nvme.as_deref().cloned(),
             compression: volume.compression.to_message(),
             priority: volume.priority.to_message(),
         }

@@ -6,6 +6,7 @@ mod config;
 mod connection;
 mod disk;
 mod nbd;
+mod nvme;
 mod policy;
 mod records;
 mod store;
@@ -18,7 +19,7 @@ use crate::target::Target;
 pub fn all() -> impl Iterator<Item = &'static Target> {
     [wire::TARGETS, connection::TARGETS, disk::TARGETS, cluster::TARGETS, records::TARGETS, nbd::TARGETS]
         .into_iter()
-        .chain([config::TARGETS, policy::TARGETS, store::TARGETS, trust::TARGETS])
+        .chain([config::TARGETS, nvme::TARGETS, policy::TARGETS, store::TARGETS, trust::TARGETS])
         .flatten()
 }
 

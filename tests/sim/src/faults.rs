@@ -12,6 +12,7 @@ mod attach;
 mod devices;
 mod keepers;
 mod membership;
+mod paths;
 mod snapshots;
 
 use xsan_dataplane::testing::SimDevice;

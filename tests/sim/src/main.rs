@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, Plan, Summary, Violation};
+use xsan_sim::{
+    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, PATH_SEEDS, Plan, Summary, Violation,
+};
 
 /// A run of this many seeds must meet every kind of fault.
 const SEEDS_OF_ALL_FAULTS: u64 = 1000;
@@ -222,7 +224,8 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
     for &mutation in mutations {
         let cold = Mutation::CooledUnstable as usize..=Mutation::SwitchedUnstable as usize;
         let lasting = Mutation::LeaseWithoutMaps as usize..=Mutation::LeaderStays as usize;
-        let families = [(cold, COLD_SEEDS.start), (lasting, LASTING_SEEDS.start)];
+        let paths = Mutation::PathUnconfirmed as usize..=Mutation::PathUnconfirmed as usize;
+        let families = [(cold, COLD_SEEDS.start), (lasting, LASTING_SEEDS.start), (paths, PATH_SEEDS.start)];
         let family = families.into_iter().find(|(bugs, _)| bugs.contains(&(mutation as usize)));
         let first = campaign.first.max(family.map_or(0, |(_, first)| first));
         let outcome = Campaign { first, mutation: Some(mutation), progress: false, ..*campaign }.run();

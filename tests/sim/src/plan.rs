@@ -25,6 +25,8 @@ pub const COLD_SEEDS: std::ops::Range<u64> = 3_000_000..4_000_000;
 pub const LASTING_SEEDS: std::ops::Range<u64> = 4_000_000..5_000_000;
 /// In these seeds, pools get more groups and fewer. A third of them has cold data.
 pub const GROWING_SEEDS: std::ops::Range<u64> = 5_000_000..6_000_000;
+/// In these seeds, each host is an NVMe host, whose path to its own gateway ends and begins again.
+pub const PATH_SEEDS: std::ops::Range<u64> = 6_000_000..7_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -242,6 +244,15 @@ impl Plan {
 
     pub fn of(seed: u64) -> Self {
         let mut random = Random::new(seed);
+        if PATH_SEEDS.contains(&seed) {
+            let suits =
+                |plan: &Self| !plan.one_gateway && !plan.is_short_of_space() && plan.weights.snapshot == 0;
+            let mut plan =
+                std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
+            (plan.opens, plan.has_home, plan.weights.reopen, plan.weights.late_maps) =
+                (true, false, 300, 100);
+            return plan;
+        }
         if !GROWING_SEEDS.contains(&seed) {
             return Self::draw(seed, &mut random);
         }

@@ -6,7 +6,7 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, Plan, Summary};
+use xsan_sim::{COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan, Summary};
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
 const UNPINNED: [u64; 3] = [115, 323, 516];
@@ -108,4 +108,11 @@ fn clients_finish_although_the_network_stays_broken() {
     let mut total = Summary::default();
     LASTING_SEEDS.take(40).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("leader resigned"), "{total:?}");
+}
+
+#[test]
+fn paths_of_nvme_hosts_are_replaced_without_a_violation() {
+    let mut total = Summary::default();
+    PATH_SEEDS.take(6).for_each(|seed| total.add(&run(seed)));
+    assert!(total.faults.contains_key("path replaced with operations in flight"), "{total:?}");
 }

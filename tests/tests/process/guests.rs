@@ -19,6 +19,8 @@ mod exports;
 mod failures;
 #[path = "guests/formats.rs"]
 mod formats;
+#[path = "guests/nvme.rs"]
+mod nvme;
 
 /// Four times as long as a gateway retries a request.
 const OUTAGE: Duration = Duration::from_secs(120);

@@ -106,6 +106,9 @@ pub struct RestoreOptions {
     /// Also give a bucket its access policy, ACLs, locks, expiry rules and notifications
     #[arg(long)]
     with_rules: bool,
+    /// Object store of a bucket, as in bucket create [default: that of its policy]
+    #[arg(long)]
+    store: Option<String>,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
@@ -154,6 +157,7 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
         name: given.name,
         properties: given.properties.into(),
         with_rules: given.with_rules,
+        store: given.store,
     };
     Ok(show::restored(&backup::restore(client, &monitor(), options).await?, as_json))
 }

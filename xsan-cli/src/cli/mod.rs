@@ -28,6 +28,7 @@ mod loss;
 mod missing;
 mod network;
 mod node;
+mod nvme;
 mod object;
 mod page;
 mod policy;
@@ -165,6 +166,11 @@ pub enum Command {
         #[command(subcommand)]
         command: object::ObjectCommand,
     },
+    /// Export volumes to hosts by NVMe over TCP
+    Nvme {
+        #[command(subcommand)]
+        command: nvme::NvmeCommand,
+    },
     /// Create, show and delete the access keys of S3 clients
     Key {
         #[command(subcommand)]
@@ -289,6 +295,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Bucket { command } => bucket::run(client, command, as_json).await?,
         Command::Object { command } => object::run(client, command, as_json).await?,
         Command::Webhook { command } => webhook::run(client, command, as_json).await?,
+        Command::Nvme { command } => nvme::run(client, command, as_json).await?,
         Command::Key { command } => key::run(client, command, as_json).await?,
         Command::Fs { command } => fs::run(client, command, as_json).await?,
         Command::File { command } => file::run(client, command, as_json).await?,

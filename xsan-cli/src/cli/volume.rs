@@ -20,6 +20,7 @@ use crate::text::join;
 
 mod diff;
 mod image;
+mod map;
 mod questions;
 mod set;
 pub mod show;
@@ -242,6 +243,14 @@ pub enum VolumeCommand {
         xsan-cli volume export xsan-pool/base.qcow2 base.raw --content-format qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. The file appears once it is complete.")]
     Export(image::ExportOptions),
+    /// Give this host a volume or snapshot as a block device, by NVMe over TCP, and print the device
+    #[command(after_help = "Example:\n  mkfs.ext4 \"$(xsan-cli volume map vm-1)\"\n\n\
+        It needs root. It adds this host to the cluster's NVMe hosts, exports the volume to it, and connects it.\n\
+        Repeat the command after a boot.")]
+    Map(map::MapOptions),
+    /// Flush and remove the block device that volume map has made
+    #[command(after_help = "Example:\n  xsan-cli volume unmap vm-1")]
+    Unmap(map::UnmapOptions),
     /// Delete a volume and all its data
     #[command(after_help = "Example:\n  xsan-cli volume delete vm-1")]
     Delete {
@@ -374,6 +383,8 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         }
         VolumeCommand::Import(options) => image::import(client, options, as_json).await,
         VolumeCommand::Export(options) => image::export(client, options, as_json).await,
+        VolumeCommand::Map(options) => map::map(client, options, as_json).await,
+        VolumeCommand::Unmap(options) => map::unmap(client, options, as_json).await,
         VolumeCommand::Delete { name, yes } => {
             let name = name.get();
             questions::before_delete(client, name, yes).await?;

@@ -60,6 +60,7 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
         BackupError::BucketIncomplete { mark, .. } => {
             format!("repeat that restore with its point and options; or delete the object {mark} to keep the bucket as it is").into()
         }
+        BackupError::KeysWritten { .. } => "for their saved values, restore the point under another name".into(),
         BackupError::PolicyNamesBucket { .. } => "leave out --name, or --with-rules".into(),
         BackupError::RepositoryInside { .. } => "choose a repository outside this bucket".into(),
         BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name".into(),

@@ -15,7 +15,7 @@ use xsan_protocol::proto::{SavedBucket, SavedValue};
 pub use restore::restore;
 pub use save::save;
 
-use super::chunks::{Chunk, MARK, TreeEntry};
+use super::chunks::{Chunk, TreeEntry};
 use crate::error::TransferError;
 
 #[derive(Clone, PartialEq, Message)]
@@ -46,7 +46,12 @@ impl TreeEntry for Entry {
 
 /// Returns the key that shows a restore that has not ended.
 async fn find_mark(bucket: &Bucket) -> Result<Option<String>, TransferError> {
-    Ok(bucket.list(MARK, "", 1).await?.objects.pop().map(|object| object.key))
+    let key = bucket.saved().await?.restore_key;
+    Ok(if !key.is_empty() && has(bucket, &key).await? { Some(key) } else { None })
+}
+
+async fn has(bucket: &Bucket, key: &str) -> Result<bool, TransferError> {
+    Ok(bucket.list(key, "", 1).await?.objects.pop().is_some_and(|object| object.key == key))
 }
 
 /// Puts the values of one key into the order of a point.

@@ -26,13 +26,15 @@ pub enum BackupError {
     FileSystemIncomplete { name: String, mark: String },
     #[error("{noun} {name}: only --policy decides about the properties of a {noun}", noun = kind.noun())]
     OnlyPolicy { kind: SourceKind, name: String },
-    #[error("{}: --with-rules is only for buckets", describe(volume))]
+    #[error("{}: --with-rules and --store are only for buckets", describe(volume))]
     OnlyForBuckets { volume: String },
     #[error("bucket {name}: it exists, and a restore never replaces a bucket")]
     BucketExists { name: String },
     /// `mark` is the key that says so.
     #[error("bucket {name}: a restore of it is running, or has failed")]
     BucketIncomplete { name: String, mark: String },
+    #[error("bucket {name}: it is restored, except for {count} keys that clients have written meanwhile")]
+    KeysWritten { name: String, count: u64 },
     #[error("bucket {name}: the saved access policy names the saved bucket")]
     PolicyNamesBucket { name: String },
     #[error("bucket {name}: it holds the repository, so its backup would copy itself")]
@@ -54,6 +56,7 @@ impl BackupError {
             | Self::PolicyNamesBucket { .. }
             | Self::RepositoryInside { .. } => Code::InvalidArgument,
             Self::KeyRestless { .. } => Code::Busy,
+            Self::KeysWritten { .. } => Code::ConditionFailed,
             Self::SnapshotDeleted { .. } | Self::PolicyMissing { .. } | Self::SavedPolicyMissing { .. } => {
                 Code::NotFound
             }
@@ -78,6 +81,7 @@ impl BackupError {
             | Self::BucketIncomplete { name, .. }
             | Self::PolicyNamesBucket { name }
             | Self::RepositoryInside { name }
+            | Self::KeysWritten { name, .. }
             | Self::KeyRestless { name, .. } => format!("bucket {name}"),
             Self::PolicyMissing { policy } | Self::SavedPolicyMissing { policy, .. } => {
                 format!("policy {policy}")

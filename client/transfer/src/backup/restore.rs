@@ -32,6 +32,8 @@ pub struct RestoreOptions {
     pub properties: VolumeProperties,
     /// A bucket also gets its access policy, ACLs, locks, expiry rules and notifications.
     pub with_rules: bool,
+    /// The object store of a bucket. `None`: that of its policy.
+    pub store: Option<String>,
 }
 
 impl RestoreOptions {
@@ -44,6 +46,7 @@ impl RestoreOptions {
             name: None,
             properties: VolumeProperties::default(),
             with_rules: false,
+            store: None,
         }
     }
 }
@@ -106,7 +109,7 @@ async fn restore_chain(
     let point = chain.last().expect("a chain has its point");
     let mut name = options.name.as_deref().unwrap_or(&point.volume);
     let kind = SourceKind::of(&point.volume);
-    if options.with_rules && kind != SourceKind::Bucket {
+    if (options.with_rules || options.store.is_some()) && kind != SourceKind::Bucket {
         return Err(BackupError::OnlyForBuckets { volume: point.volume.clone() }.into());
     } else if kind != SourceKind::Volume {
         name = source::file_system(name).or(source::bucket(name)).unwrap_or(name);
@@ -116,7 +119,8 @@ async fn restore_chain(
         let policy =
             choose_policy(client, point, options.properties.policy.as_ref()).await?.unwrap_or_default();
         if kind == SourceKind::Bucket {
-            let request = CreateBucketRequest { name: name.to_owned(), policy, ..Default::default() };
+            let store = options.store.clone().unwrap_or_default();
+            let request = CreateBucketRequest { name: name.to_owned(), policy, store, ..Default::default() };
             buckets::restore(client, monitor, repository, chain, request, options.with_rules).await?;
         } else {
             files::restore(client, monitor, repository, chain, name, &policy).await?;

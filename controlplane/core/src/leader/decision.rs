@@ -15,9 +15,9 @@ use super::homes::Homes;
 use super::links::Links;
 use super::locks::LockClaims;
 use super::merges::Merges;
-use super::moves;
 use super::services::Services;
 use super::upkeep::Upkeep;
+use super::{moves, paths};
 use crate::lease::{Health, LeaseTable};
 use crate::links::contacts::Contacts;
 use crate::placement::Proposal;
@@ -49,6 +49,9 @@ impl Decision {
         self.deciders.on_reports(std::mem::take(&mut self.reports));
         self.commands =
             self.deciders.decide(self.now, state, &mut self.leases, &mut self.proposals, slow, contacts);
+        if !self.leases.is_cut_off(self.now, state) {
+            self.commands.extend(paths::decide(self.now, state, &self.leases));
+        }
     }
 }
 

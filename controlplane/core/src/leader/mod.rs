@@ -16,6 +16,7 @@ mod links;
 mod locks;
 mod merges;
 mod moves;
+mod paths;
 mod services;
 mod upkeep;
 

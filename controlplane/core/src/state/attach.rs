@@ -49,12 +49,13 @@ impl ClusterState {
         self.map.groups.values().any(|group| group.removed().next().is_some())
     }
 
-    /// Whether a snapshot, an open, a lock or a move waits for a map as new as `version`.
+    /// Whether a snapshot, an open, a lock, a move or a path waits for a map as new as `version`.
     pub fn has_work_awaiting(&self, version: MapVersion) -> bool {
         self.freezes.iter().any(|freeze| version >= freeze.since)
             || self.claims().iter().any(|claim| version >= claim.since)
             || self.locks.claims().iter().any(|claim| version >= claim.since)
             || self.map.moves.values().any(|one| version >= one.since && !one.stage.is_split())
+            || self.nvme_awaited().is_some_and(|awaited| version >= awaited)
     }
 
     /// Marks the volumes that have a claim. Their gateways then flush all groups.
@@ -114,6 +115,9 @@ impl ClusterState {
 
     /// The error for an open that was refused, because another owner has the volume.
     pub fn owned(&self, volume: &Volume) -> StateError {
+        if let Err(exported) = self.check_not_exported(volume) {
+            return exported;
+        }
         StateError::VolumeOwned {
             name: volume.name.clone(),
             owner: volume.owner.clone(),
@@ -151,7 +155,7 @@ impl ClusterState {
     }
 
     /// Attaches the volume with a new token, unless it is attached to the node already.
-    fn grant(
+    pub(super) fn grant(
         &mut self,
         id: VolumeId,
         node: NodeId,
@@ -270,6 +274,11 @@ impl ClusterState {
         }
         self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         let is_taken = is_exclusive && (known.owner != owner || owner.is_empty());
+        if is_taken {
+            for host in Vec::from_iter(known.exports().iter().map(|export| export.host)) {
+                self.remove_export(id, host, touched);
+            }
+        }
         self.list_old_tokens(id);
         self.clients.dismiss(&self.map.volumes[&id], is_taken, touched);
         let volume = &mut self.map.volumes[&id];
@@ -322,6 +331,9 @@ impl ClusterState {
         let access = Access::from_message(command.access).ok_or(CommandError::Field { field: "access" })?;
         let volume = self.changeable(id)?;
         self.check_no_running_task(volume)?;
+        if access == Access::Exclusive && volume.access != access {
+            self.check_not_exported(volume)?;
+        }
         if access == Access::Exclusive && volume.access != access && !volume.attached_nodes.is_empty() {
             let nodes = self.attached(volume);
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });

@@ -311,6 +311,14 @@ pub enum StateError {
     FileSnapshotsLeft { name: String, count: usize, example: String },
     #[error("another command has removed or rolled back the object store or file system meanwhile")]
     StoreRemoved { id: u64 },
+    #[error("{name} is exported to NVMe host {}; end that with xsan-cli nvme unexport", hosts.join(", "))]
+    VolumeExported { name: String, hosts: Vec<String> },
+    #[error("NVMe host {name} does not exist; xsan-cli nvme host list shows the hosts")]
+    NvmeHostNotFound { name: String },
+    #[error(
+        "NVMe host {name} still has exports: {count}, for example {example}; end them with xsan-cli nvme unexport"
+    )]
+    NvmeHostInUse { name: String, count: usize, example: String },
     #[error("the command is invalid: {0}; check that all nodes run a supported release")]
     CommandInvalid(#[from] CommandError),
 }
@@ -344,7 +352,7 @@ impl StateError {
             Self::NotSecure => Code::ClusterOpen,
             Self::Securing | Self::AuthorityChanged => Code::SecuringUnfinished,
             Self::NotInvited { .. } => Code::TokenInvalid,
-            Self::UserNotFound { .. } => Code::NotFound,
+            Self::UserNotFound { .. } | Self::NvmeHostNotFound { .. } => Code::NotFound,
             Self::TaskRunning { .. } => Code::TaskRunning,
             Self::VolumeIncomplete { .. } => Code::VolumeIncomplete,
             Self::TaskEnded { .. } => Code::TaskEnded,
@@ -401,6 +409,8 @@ impl StateError {
             | Self::HoldLost { .. }
             | Self::ClientsAbsent { .. }
             | Self::LiveClients { .. }
+            | Self::VolumeExported { .. }
+            | Self::NvmeHostInUse { .. }
             | Self::ShrinkAttached { .. }
             | Self::RenameAttached { .. } => Code::VolumeAttached,
             Self::ClientOutdated { .. } => Code::ClientOutdated,
@@ -424,6 +434,7 @@ impl StateError {
             Self::PoolStranded { name } | Self::BlocksLost { name } => format!("volume {name}"),
             Self::StoreDataLost { store } => store.clone(),
             Self::UserNotFound { name } => format!("user {name}"),
+            Self::NvmeHostNotFound { name } | Self::NvmeHostInUse { name, .. } => format!("NVMe host {name}"),
             Self::FileNameInvalid { name } => format!("file {name}"),
             Self::PoolNotFound { pool }
             | Self::PoolExists { pool, .. }
@@ -454,6 +465,7 @@ impl StateError {
             | Self::TooManyHolds { name }
             | Self::NotExclusive { name }
             | Self::LiveClients { name, .. }
+            | Self::VolumeExported { name, .. }
             | Self::ShrinkAttached { name, .. }
             | Self::RenameAttached { name, .. }
             | Self::VolumeFrozen { name }

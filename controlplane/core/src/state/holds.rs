@@ -39,8 +39,9 @@ impl ClusterState {
         StateError::VolumeHeld { name: volume.name.clone(), guests: holds.into_iter().map(place).collect() }
     }
 
-    /// Refuses a change that no guest would survive. `except`: the run that asks for it, or 0.
+    /// Refuses a change that no guest or NVMe host would survive. `except`: the run that asks for it, or 0.
     pub fn check_not_held(&self, volume: &Volume, except: u64) -> Result<(), StateError> {
+        self.check_not_exported(volume)?;
         let others: Vec<&Hold> = self.holds.valid(volume.id).filter(|hold| hold.run != except).collect();
         if others.is_empty() { Ok(()) } else { Err(self.held(volume, others)) }
     }
@@ -59,6 +60,9 @@ impl ClusterState {
         self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         if self.holds.of_run(id, node, wanted.run).is_some_and(|hold| hold.is_lost) {
             return Err(StateError::HoldLost { name: volume.name.clone(), guest: wanted.guest.clone() });
+        }
+        if wanted.mode() == HoldMode::Exclusive {
+            self.check_no_writing_host(volume)?;
         }
         let mut conflicting = self.holds.conflicting(volume, wanted);
         conflicting.retain(|hold| hold.uuid != wanted.uuid || !joins.contains(&hold.run));

@@ -41,6 +41,7 @@ pub enum Key {
     Lineage(Lineage),
     Catalog,
     Roster,
+    Nvme,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +62,7 @@ impl Key {
             Self::Head => (b'h', 0),
             Self::Catalog => (b'c', 0),
             Self::Roster => (b's', 0),
+            Self::Nvme => (b'e', 0),
             Self::Node(id) => (b'n', id.0),
             Self::Pool(id) => (b'p', u32::from(id.0)),
             Self::Group(id) => (b'g', id.0),
@@ -96,6 +98,7 @@ impl ClusterState {
         records.extend(touched.lineages.iter().map(lineage));
         records.extend(touched.catalog.then(|| (Key::Catalog, Some(self.catalog.encode_to_vec()))));
         records.extend(touched.roster.then(|| (Key::Roster, Some(self.roster().encode_to_vec()))));
+        records.extend(touched.nvme.then(|| (Key::Nvme, Some(self.nvme.encode_to_vec()))));
         records
     }
 
@@ -111,6 +114,7 @@ impl ClusterState {
             settings: true,
             catalog: self.has_catalog(),
             roster: self.has_roster(),
+            nvme: self.nvme.version != 0,
         }
     }
 
@@ -127,6 +131,7 @@ impl ClusterState {
             lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
             catalog: self.has_catalog().then(|| self.catalog().clone()),
             roster: self.has_roster().then(|| self.roster().clone()),
+            nvme: (self.nvme.version != 0).then(|| (*self.nvme).clone()),
         }
     }
 
@@ -151,6 +156,7 @@ impl ClusterState {
         image.policies.into_iter().try_for_each(|record| state.load_policy(record))?;
         image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
         state.catalog = image.catalog.unwrap_or_default().into();
+        state.nvme = image.nvme.unwrap_or_default().into();
         state.identities = Identities::load(image.roster.unwrap_or_default());
         state.check()?;
         Ok(state)
@@ -172,6 +178,7 @@ impl ClusterState {
                 Some(b'r') => state.load_policy(decode(value)?)?,
                 Some(b'c') => state.catalog = Arc::new(decode(value)?),
                 Some(b's') => state.identities = Identities::load(decode(value)?),
+                Some(b'e') => state.nvme = Arc::new(decode(value)?),
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
             }
@@ -190,6 +197,8 @@ impl ClusterState {
             return Err(ImageError::Field { field: "catalog" });
         } else if !self.has_roster() && *self.roster() != proto::Roster::default() {
             return Err(ImageError::Field { field: "roster" });
+        } else if self.check_nvme().is_err() {
+            return Err(ImageError::Field { field: "nvme" });
         }
         let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =
@@ -240,6 +249,8 @@ impl ClusterState {
             succeeded_tasks: self.tasks.succeeded().to_vec(),
             outdated_clients: self.clients.outdated().to_vec(),
             fenced_clusters: self.fenced_clusters.clone(),
+            nvme_known: self.map.nvme_known.0,
+            nvme_awaited: self.nvme_awaited.0,
         }
     }
 
@@ -360,6 +371,8 @@ impl ClusterState {
         self.locks.load_claims(head.lock_claims);
         self.tasks = Tasks::load(head.tasks, head.succeeded_tasks);
         self.fenced_clusters = head.fenced_clusters;
+        (self.map.nvme_known, self.nvme_awaited) =
+            (MapVersion(head.nvme_known), MapVersion(head.nvme_awaited));
         self.publish_settings();
         Ok(())
     }

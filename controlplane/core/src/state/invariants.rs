@@ -69,6 +69,7 @@ impl ClusterState {
         cluster::check(self)?;
         volumes::check(self)?;
         catalog::check(self)?;
+        self.check_nvme()?;
         self.policies.check()?;
         self.identities.check(&self.map)?;
         self.claims.check(&self.map)?;

@@ -53,6 +53,9 @@ impl ClusterState {
         }
         let action = LockAction::try_from(request.action).ok().filter(|_| request.start <= request.end);
         let action = action.ok_or_else(|| StateError::LockInvalid { name: volume.name.clone() })?;
+        if matches!(action, LockAction::Shared | LockAction::Exclusive) {
+            self.check_no_writing_host(volume)?;
+        }
         let is_exclusive = matches!(action, LockAction::Exclusive | LockAction::TestExclusive);
         let holder = Holder { node, owner: request.owner };
         let wanted = Lock { holder, start: request.start, end: request.end, is_exclusive };

@@ -38,6 +38,7 @@ mod losses;
 mod maintenance;
 mod moves;
 mod node;
+mod nvme;
 pub mod policy;
 mod pools;
 mod recovery;
@@ -61,7 +62,9 @@ use xsan_protocol::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId}
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
 use xsan_protocol::placement::Candidate;
-use xsan_protocol::proto::{Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, Voting};
+use xsan_protocol::proto::{
+    Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, NvmeTable, Voting,
+};
 
 pub use settings::Settings;
 
@@ -105,6 +108,9 @@ pub struct ClusterState {
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     tasks: Tasks,
     catalog: Arc<Catalog>,
+    nvme: Arc<NvmeTable>,
+    /// The newest map that `ClusterMap::nvme_known` has to reach.
+    nvme_awaited: MapVersion,
     identities: Identities,
     settings: Settings,
     distrust: Arc<Distrust>,
@@ -134,6 +140,8 @@ impl Default for ClusterState {
             earlier: OrdMap::new(),
             tasks: Tasks::default(),
             catalog: Arc::default(),
+            nvme: Arc::default(),
+            nvme_awaited: MapVersion(0),
             identities: Identities::default(),
             settings: Settings::default(),
             distrust: Arc::default(),
@@ -239,6 +247,7 @@ pub struct Touched {
     /// Whether object stores, buckets or keys changed.
     pub catalog: bool,
     pub roster: bool,
+    pub nvme: bool,
 }
 
 impl Touched {
@@ -249,7 +258,7 @@ impl Touched {
             && self.volumes.is_empty()
             && self.policies.is_empty()
             && self.lineages.is_empty();
-        no_object && !self.settings && !self.catalog && !self.roster
+        no_object && !self.settings && !self.catalog && !self.roster && !self.nvme
     }
 
     pub fn add(&mut self, other: Self) {
@@ -262,6 +271,7 @@ impl Touched {
         self.settings |= other.settings;
         self.catalog |= other.catalog;
         self.roster |= other.roster;
+        self.nvme |= other.nvme;
     }
 }
 
@@ -307,6 +317,7 @@ impl ClusterState {
         assert!(!self.tasks.is_acting(), "`in_task` has ended its task's turn");
         match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
             Ok(mut reply) => {
+                self.publish_paths(&mut touched);
                 self.publish_cold_after(&mut touched);
                 self.publish_ended_compression(&before, &mut touched);
                 self.limit_snapshots(&before, &mut touched);

@@ -227,6 +227,7 @@ impl ClusterState {
             has_id_serial: self.has_id_serials(),
             erasing_since: None,
             is_claimed: false,
+            nvme: None,
             ..volume.clone()
         };
         self.map.volumes.insert(id, snapshot);
@@ -372,6 +373,7 @@ impl ClusterState {
             has_id_serial: self.has_id_serials(),
             // Earlier levels copy the mark, and no end of a claim clears it.
             is_claimed: snapshot.is_claimed && self.feature_level() < FeatureLevel::GUARDS,
+            nvme: None,
             ..snapshot
         };
         self.map.volumes.insert(id, volume.clone());
@@ -443,7 +445,8 @@ impl ClusterState {
         // With another handle, late writes of earlier clients are refused.
         present.handle = VolumeHandle::from_counter(top);
         (present.top, present.size_bytes) = (top, size_bytes);
-        present.erasing_since = None;
+        // See `forget_namespace`.
+        (present.erasing_since, present.nvme) = (None, None);
         let reply = Reply::Volume(Box::new(present.clone()));
         // A guest on a host that was cut off must not continue with other content.
         self.locks.clear(volume);

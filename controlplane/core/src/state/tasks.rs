@@ -41,6 +41,7 @@ impl ClusterState {
             return Ok(());
         }
         self.check_internal_open(volume, owner)?;
+        self.check_exclusive_export(volume, owner)?;
         let refusing =
             self.tasks.writing(volume.id).filter(|task| task.is_interrupted || task.owner() != owner);
         if let Some(task) = refusing {
@@ -127,7 +128,9 @@ impl ClusterState {
             return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
         }
         self.check_no_absent_client(volume)?;
-        self.check_not_owned(volume).map(|()| None)
+        self.check_not_owned(volume)?;
+        self.forget_namespace(volume.id, touched);
+        Ok(None)
     }
 
     pub(super) fn report_task(

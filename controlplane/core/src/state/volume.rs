@@ -100,6 +100,7 @@ impl ClusterState {
             has_lost_blocks: false,
             lost_groups: Vec::new(),
             writers_since: None,
+            nvme: None,
         };
         self.map.volumes.insert(id, volume.clone());
         self.volumes.insert(
@@ -310,7 +311,9 @@ impl ClusterState {
         if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
             self.check_not_held(volume, shrinker.unwrap_or_default())?;
             self.check_no_absent_client(volume)?;
-            self.outdate_clients(volume.id, touched);
+            let id = volume.id;
+            self.outdate_clients(id, touched);
+            self.forget_namespace(id, touched);
         }
         // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
         if self.feature_level() >= FeatureLevel::SPACE {

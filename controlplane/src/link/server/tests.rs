@@ -107,7 +107,7 @@ async fn every_open_is_answered_in_time_without_a_leader() {
     let (mut data, control) = UnixStream::pair().expect("sockets");
     let (reader, _writer) = control.into_split();
     let (outbound, mut answers) = mpsc::channel::<LinkMessage>(OUTBOUND_MAX);
-    let attachments = Attachments::default();
+    let (attachments, reports) = (Attachments::default(), Reports::default());
     let count = 2 * OPENS_MAX as u64 + 10;
     let begin = Instant::now();
     let ask = async {
@@ -127,7 +127,7 @@ async fn every_open_is_answered_in_time_without_a_leader() {
         codes
     };
     let codes = tokio::select! {
-        _ = server.read(BufReader::new(reader), outbound, INCARNATION, &attachments) => panic!("the connection ends"),
+        _ = server.read(BufReader::new(reader), outbound, INCARNATION, &attachments, &reports) => panic!("the connection ends"),
         () = ask => unreachable!("it never ends"),
         codes = hear => codes,
     };
@@ -147,7 +147,7 @@ async fn attachments_follow_the_open_volumes_of_each_status() {
     let (mut data, control) = UnixStream::pair().expect("sockets");
     let (reader, _writer) = control.into_split();
     let (outbound, mut answers) = mpsc::channel::<LinkMessage>(OUTBOUND_MAX);
-    let attachments = Attachments::default();
+    let (attachments, reports) = (Attachments::default(), Reports::default());
     let play = async {
         let mut say = async |request, body| {
             frame::write(&mut data, &message(request, body)).await.expect("the server reads it");
@@ -175,7 +175,7 @@ async fn attachments_follow_the_open_volumes_of_each_status() {
         wait_until_attached(&server, false).await;
     };
     tokio::select! {
-        _ = server.read(BufReader::new(reader), outbound, INCARNATION, &attachments) => panic!("the connection ends"),
+        _ = server.read(BufReader::new(reader), outbound, INCARNATION, &attachments, &reports) => panic!("the connection ends"),
         never = server.keep_attached(INCARNATION, &attachments) => match never {},
         () = play => {}
     }

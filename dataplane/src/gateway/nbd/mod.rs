@@ -2,7 +2,7 @@
 //!
 //! - `accept` accepts connections, and spreads them over the gateways of all shards.
 //! - `handshake` agrees on an export with the client, as `access` allows. Then `session` receives its requests.
-//! - `request` carries out each request and replies, and `outbox` sends the replies.
+//! - `request` carries out each request and replies, and `gateway::outbox` sends the replies.
 //! - `wire` encodes and decodes the protocol, and `rules` holds the decisions that need no I/O.
 //!
 //! The gateway hands every request to `volume` and knows nothing below it.
@@ -21,7 +21,6 @@
 mod accept;
 mod access;
 mod handshake;
-mod outbox;
 mod request;
 pub mod rules;
 mod session;
@@ -43,12 +42,13 @@ use xsan_trust::Guard;
 
 use crate::disk::buffers::BufferPool;
 pub use crate::gateway::Counters;
+use crate::gateway::accept::Listening;
+pub use crate::gateway::accept::{Client, Spread};
 use crate::gateway::budget::{Budget, Share};
+use crate::gateway::outbox;
 use crate::net::receive::{ReceiveError, Receiver};
 use crate::net::stream::{self, Socket};
 use crate::volume::request::{Opener, Peer, Refusal, Volumes};
-use accept::Listening;
-pub use accept::{Client, Spread};
 use access::Access;
 use wire::{Errno, Malformed};
 
@@ -279,7 +279,7 @@ impl<V: Volumes> Gateway<V> {
             .await?
         {
             Some(negotiated) => {
-                let peer = Peer { address, pid: opener.pid };
+                let peer = Peer { address, pid: opener.pid, is_nvme: false };
                 session::run(receiver, writer, (socket, peer), negotiated, self).await
             }
             None => {

@@ -13,11 +13,12 @@ use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::Closed;
-use super::outbox::{push_chunks, push_plain};
 use super::rules;
 use super::session::{Context, End};
 use super::wire::{self, Failure, Request, command};
+use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::{Permit, Slots};
+use crate::gateway::outbox::push_plain;
 use crate::gateway::pieces::{self, Piece};
 use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Volumes};
 
@@ -267,5 +268,39 @@ fn segment_bytes(segment: &Segment) -> usize {
     match segment {
         Segment::Data(buffer) => buffer.len(),
         Segment::Zero(bytes) => *bytes as usize,
+    }
+}
+
+/// Adds data as chunks and zeroes as holes, starting at `offset`. With `done`, the last chunk ends the reply.
+fn push_chunks(gather: &mut Gather, cookie: u64, mut offset: u64, segments: Vec<Segment>, done: bool) {
+    let mut segments = segments.into_iter().peekable();
+    while let Some(segment) = segments.next() {
+        match segment {
+            Segment::Zero(mut bytes) => {
+                while let Some(Segment::Zero(more)) =
+                    segments.next_if(|next| matches!(next, Segment::Zero(_)))
+                {
+                    bytes += more;
+                }
+                let last = done && segments.peek().is_none();
+                gather.push_head(&wire::chunk_hole(cookie, offset, bytes, last));
+                offset += u64::from(bytes);
+            }
+            Segment::Data(first) => {
+                let mut bytes = first.len();
+                let mut run = vec![];
+                while let Some(Segment::Data(more)) =
+                    segments.next_if(|next| matches!(next, Segment::Data(_)))
+                {
+                    bytes += more.len();
+                    run.push(more);
+                }
+                let last = done && segments.peek().is_none();
+                gather.push_head(&wire::chunk_data(cookie, offset, bytes, last));
+                gather.push_data(first);
+                run.into_iter().for_each(|buffer| gather.push_data(buffer));
+                offset += bytes as u64;
+            }
+        }
     }
 }

@@ -30,7 +30,6 @@ use xsan_protocol::map::Limits;
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::handshake::Negotiated;
-use super::outbox::Outbox;
 use super::request::{Assembly, BLOCK_STATUS_HELD_BYTES, Progress, placed_bytes, slots};
 use super::rules::{self, ASSEMBLED_BYTES_MAX, Agreed, Command, SKIPPED_BYTES_MAX};
 use super::wire::{self, Errno, Request, command};
@@ -39,6 +38,7 @@ use crate::disk::os;
 use crate::disk::runtime::spawn;
 use crate::gateway::budget::{Budget, Slots};
 use crate::gateway::limits::Throttle;
+use crate::gateway::outbox::Outbox;
 use crate::gateway::pieces::{self, Piece};
 use crate::gateway::{Attachment, Counters};
 use crate::net::receive::Receiver;

@@ -83,7 +83,10 @@ impl<V: Volumes> Device<V> {
             throttle: counters.throttles.of(connection.volume),
             counters,
             budget,
-            client: Client::part_of(connection.client.clone(), Peer { address: None, pid: connection.pid }),
+            client: Client::part_of(
+                connection.client.clone(),
+                Peer { address: None, pid: connection.pid, is_nvme: false },
+            ),
             connection,
             opening: RefCell::new(Opening::Closed),
             queues: RefCell::default(),

@@ -18,7 +18,7 @@ use crate::disk::buffers::BufferPool;
 use crate::disk::reactor::Reactor;
 use crate::disk::ring::DiskRing;
 use crate::disk::runtime::spawn;
-use crate::gateway::nbd::Spread;
+use crate::gateway::accept::{Client, Spread};
 use crate::shard::devices::DeviceSet;
 use crate::shard::stores::{self, BrokenStore, OpenStore, Opened, StorePlan};
 use crate::shard::tasks::Connections;
@@ -138,13 +138,17 @@ pub(super) fn open_all(
 }
 
 impl Shard {
-    /// Starts to accept NBD clients, once. Until the process can register, they wait in the kernel's queue.
+    /// Starts to accept clients, once. Until the process can register, they wait in the kernel's queue.
     pub(in crate::shard) fn maybe_accept_clients(&mut self) {
-        let Some(sockets) = self.nbd_sockets.take() else { return };
-        let events = self.handle.clone();
-        let spread = Spread::new(usize::from(self.identity.shard_count), move |shard, client| {
-            events.push(Event::SendMessage(ShardIndex(shard as u16), Message::Client(client)));
-        });
+        let Some(sockets) = self.client_sockets.take() else { return };
+        let spread_as = |message: fn(Client) -> Message| {
+            let events = self.handle.clone();
+            Spread::new(usize::from(self.identity.shard_count), move |shard, client| {
+                events.push(Event::SendMessage(ShardIndex(shard as u16), message(client)));
+            })
+        };
+        self.nvme.listen(sockets.nvme, &spread_as(Message::NvmeClient));
+        let spread = spread_as(Message::Client);
         spawn(self.gateway.clone().accept_unix(sockets.unix, spread.clone()));
         for tcp in sockets.tcp {
             spawn(self.gateway.clone().accept_tcp(tcp, spread.clone()));

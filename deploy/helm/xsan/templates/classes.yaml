@@ -18,6 +18,9 @@ parameters:
   {{- with .fileSystem }}
   fileSystem: {{ quote . }}
   {{- end }}
+  {{- with .transport }}
+  transport: {{ quote . }}
+  {{- end }}
   {{- with .fsType }}
   csi.storage.k8s.io/fstype: {{ quote . }}
   {{- end }}

@@ -172,12 +172,23 @@ impl Bucket<'_> {
         Ok(replaced)
     }
 
+    /// Lets a restore add each saved value once, and never above one of a client, however many restores run.
+    fn check_order(&self, key: &str, latest: Option<&Value>, rule: &Rule) -> Result<(), Stop> {
+        let expected = rule.restored.map(|saved| Some(saved.previous_id).filter(|id| *id != 0));
+        match expected.is_none_or(|expected| expected == latest.map(|latest| latest.restored_id)) {
+            true => Ok(()),
+            false => Err(self.refuse(Code::ConditionFailed, key)),
+        }
+    }
+
     /// Gives a new value or delete marker its id and time. No value is older than one that it follows.
     fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, rule: &Rule, value: Value) -> Value {
-        let unix_ms = rule.restored_unix_ms.unwrap_or(self.origin.unix_ms);
+        let unix_ms = rule.restored.map_or(self.origin.unix_ms, |saved| saved.unix_ms);
         Value {
             id: txn.new_id(),
-            is_null: self.record.versioning() != Versioning::Enabled,
+            restored_id: rule.restored.map_or(0, |saved| saved.id),
+            is_null: self.record.versioning() != Versioning::Enabled
+                || rule.restored.is_some_and(|saved| saved.is_null),
             modified_unix_ms: unix_ms.max(latest.map_or(0, |latest| latest.modified_unix_ms)),
             ..value
         }
@@ -199,6 +210,7 @@ impl Bucket<'_> {
             condition.check(entry.siblings.first()).map_err(|code| self.refuse(code, key))?;
         }
         let latest = self.find(txn, key, &entry, None)?;
+        self.check_order(key, latest.as_ref(), rule)?;
         let mut value = self.stamp(txn, latest.as_ref(), rule, value);
         self.retain(&mut value);
         self.replace(txn, key, &mut entry, rule)?;
@@ -320,6 +332,7 @@ impl Bucket<'_> {
             };
             condition.check_against(named).map_err(|code| self.refuse(code, key))?;
         }
+        self.check_order(key, named.as_ref(), &rule)?;
         let adds_marker = deletion.version.is_none() && self.record.versioning() != Versioning::Off;
         let event = format!("{cause}:{}", if adds_marker { "DeleteMarkerCreated" } else { "Delete" });
         if let Some(named) = named.as_ref().filter(|_| !adds_marker) {

@@ -10,7 +10,7 @@ use crate::plan::{MS, SECOND};
 use crate::world::World;
 
 /// The volume that clients use.
-const VOLUME: VolumeId = VolumeId(1);
+pub const VOLUME: VolumeId = VolumeId(1);
 /// Interval at which a host repeats an open.
 const OPEN_RETRY: u64 = 100 * MS;
 
@@ -20,6 +20,8 @@ impl World {
     pub fn token(&self, host: usize) -> Option<FencingToken> {
         if !self.plan.opens {
             return Some(VolumeHandle::FIRST.as_token());
+        } else if self.has_paths() {
+            return self.path_token(host);
         }
         let map = &self.hosts[host].process.as_ref()?.map;
         map.volumes.get(&VOLUME)?.token_for(self.hosts[host].node)
@@ -48,6 +50,9 @@ impl World {
         }
         let (node, incarnation) = (this.node, process.incarnation);
         self.workload.opened_at.insert(host, self.now);
+        if self.has_paths() {
+            return self.connect_path(host, false);
+        }
         let (volume, owner) = ("v".to_owned(), String::new());
         self.propose(host, Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner }));
     }
@@ -64,6 +69,9 @@ impl World {
     }
 
     pub fn close_volume(&mut self, host: usize) {
+        if self.has_paths() && !self.random.one_in(4) {
+            return self.connect_path(host, true);
+        }
         let node = self.hosts[host].node;
         let volume = &self.control.state.map().volumes[&VOLUME];
         if let (Some(token), Some(process)) = (volume.token_for(node), &self.hosts[host].process) {
@@ -114,6 +122,9 @@ impl World {
         let state = self.control.state.clone();
         let Some(volume) = state.map().volumes.get(&VOLUME) else { return };
         self.gateways.note_ended(volume, state.version());
+        if self.has_paths() {
+            self.note_paths();
+        }
         match (command, since) {
             (Command::Fence(_), _) => self.count("gateway fenced"),
             (Command::EndOpen(end), Some(since)) if end.granted => {

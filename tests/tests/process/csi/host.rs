@@ -216,6 +216,7 @@ impl Host {
             volume_id: claim.id.clone(),
             staging_path: text(&self.staging(claim)),
             capability: Some(claim.capability.clone()),
+            ..Default::default()
         };
         self.node(async |mut client| client.node_stage_volume(request).await).map(drop)
     }
@@ -227,6 +228,7 @@ impl Host {
             target_path: text(target),
             capability: Some(claim.capability.clone()),
             readonly,
+            ..Default::default()
         };
         self.node(async |mut client| client.node_publish_volume(request).await).map(drop)
     }

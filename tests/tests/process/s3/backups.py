@@ -109,13 +109,28 @@ class Backups(OwnBuckets):
         whole = part.read_bytes()
         part.write_bytes(bytes(len(whole)))
         restore = ["restore", self.bucket, "--name", "continued", *self.place]
-        self.assertIn("bucket continued is incomplete", try_cli("backup", *restore).stderr)
+        self.assertIn("bucket continued lacks the objects of damaged files", try_cli("backup", *restore).stderr)
+        self.assertEqual(self.read(Bucket="continued", Key="a"), self.read(Bucket=self.bucket, Key="a"))
         self.assertIn("XSAN-RESTORE-INCOMPLETE", try_cli("backup", "create", "continued/", *self.place).stderr)
         s3.put_object(Bucket="continued", Key="d", Body=b"newer")
         part.write_bytes(whole)
-        cli("backup", *restore)
+        self.assertIn("except for 1 keys", try_cli("backup", *restore).stderr)
         self.assertEqual(content("continued")[0][:-1], content(self.bucket)[0][:-1])
         self.assertEqual(self.read(Bucket="continued", Key="d"), b"newer")
+
+    def test_restores_may_overlap_and_keep_null_versions(self):
+        s3.put_object(Bucket=self.bucket, Key="XSAN-RESTORE-INCOMPLETE-of-a-client", Body=b"null")
+        s3.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration={"Status": "Enabled"})
+        for number in range(200):
+            at = {"Bucket": self.bucket, "Key": str(number % 5)}
+            s3.put_object(**at, Body=b"same") if number % 3 else s3.delete_object(**at)
+        self.save()
+        restore = ["backup", "restore", self.bucket, "--name", "twice", *self.place]
+        threads = [threading.Thread(target=try_cli, args=restore) for _ in range(3)]
+        [thread.start() for thread in threads]
+        [thread.join() for thread in threads]
+        self.assertEqual(content("twice"), content(self.bucket))
+        self.assertEqual(s3.list_object_versions(Bucket="twice", Prefix="XSAN")["Versions"][0]["VersionId"], "null")
 
     def test_keys_that_clients_replace_are_saved(self):
         keys, stop = [f"{number:02}" for number in range(20)], threading.Event()

@@ -19,6 +19,7 @@ use super::{ask, start};
 /// All names of the owner contain this word, and all its data the next.
 pub const NAME: &str = "secret";
 pub const DATA: &str = "confidential";
+pub const NQN: &str = "nqn.2026-01.test.xsan:secret";
 const NAMES: [&str; 5] = ["secret", "secret@secret", "secret-home", "secret-home@secret", ""];
 
 /// Creates a volume, a snapshot, a bucket, a key, a user and a file system, each with data.
@@ -30,6 +31,8 @@ fn fill(cluster: &Cluster) {
     cluster.create_user(NAME, &["--role", "tenant", "--prefix", NAME]).unwrap();
     for line in [
         "snapshot create secret@secret",
+        &format!("nvme host add secret --nqn {NQN} --no-secret --network 0.0.0.0/0"),
+        "nvme export secret@secret --host secret",
         "bucket create secret",
         "key create secret --buckets secret",
         &format!("object put secret/item {file}"),
@@ -50,6 +53,7 @@ fn state(cluster: &Cluster) -> Vec<String> {
     let lines = [
         "user list",
         "key list",
+        "nvme host list",
         "policy list",
         "object list secret",
         "file ls -l secret-home:/",

@@ -14,17 +14,19 @@ use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 use xsan_protocol::ids::NodeId;
+use xsan_protocol::nvme::{self, DISCOVERY_NQN};
 use xsan_protocol::proto::raft_client::RaftClient;
 use xsan_protocol::proto::{Heartbeat, Removed, heartbeat};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header};
 use xsan_tests::cluster::Cluster;
 use xsan_tests::faults::garbage::hello;
+use xsan_tests::load::nvme::{Identity, Queue, status, status_of};
 use xsan_tests::load::{nbd, objects};
 use xsan_tests::support::tools::run;
 use xsan_trust::seal::Seals;
 use xsan_trust::{Dialer, Directory, tls};
 
-use super::outsiders::{DATA, NAME};
+use super::outsiders::{DATA, NAME, NQN};
 use super::{S3_PORT, ask_as, wait_listens};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
@@ -117,6 +119,12 @@ fn nbd_option(option: u32) -> Vec<u8> {
     [&b"IHAVEOPT"[..], &option.to_be_bytes(), &[0; 4]].concat()
 }
 
+/// NVMe has no TLS, so a network that is not allowed gets nothing, even under the name of a host without a secret.
+fn try_nvme(address: SocketAddr) {
+    let host = Identity { nqn: NQN.to_owned(), subsystem: DISCOVERY_NQN.to_owned(), ..Identity::default() };
+    assert_eq!(status_of(Queue::connect(address, &host, 0, u16::MAX)), Some(status::INVALID_HOST));
+}
+
 fn contains(bytes: &[u8], text: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(text)
 }
@@ -205,14 +213,16 @@ impl Caller {
         let s3 = SocketAddr::new(node.control.ip(), S3_PORT);
         wait_listens(s3);
         wait_listens(node.web());
-        let tried = [node.control, objects::address(cluster, 0), node.nbd, node.data, s3, node.web()]
-            .map(|at| ("tcp", at));
+        let nvme = [nvme::PORT, nvme::DISCOVERY_PORT].map(|port| SocketAddr::new(node.nbd.ip(), port));
+        nvme.into_iter().for_each(try_nvme);
+        let tried = [node.control, objects::address(cluster, 0), node.nbd, node.data, s3, node.web()];
+        let tried = tried.into_iter().chain(nvme).map(|at| ("tcp", at));
         let found = listening(cluster, &["--tcp", "--udp"]);
         assert_eq!(
             BTreeSet::from_iter(
                 found.iter().map(|words| (&words[0][..], words[4].parse::<SocketAddr>().unwrap().port()))
             ),
-            tried.into_iter().chain([("udp", node.control)]).map(|(kind, at)| (kind, at.port())).collect()
+            tried.chain([("udp", node.control)]).map(|(kind, at)| (kind, at.port())).collect()
         );
 
         let read = |volume| {

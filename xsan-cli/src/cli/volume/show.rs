@@ -174,6 +174,9 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if !status.absent_clients.is_empty() {
         lines.push(("Absent", join(&status.absent_clients)));
     }
+    if !status.nvme_hosts.is_empty() {
+        lines.push(("Exported to", join(&status.nvme_hosts)));
+    }
     if !status.locked_by.is_empty() {
         lines.push(("Locked by", join(&status.locked_by)));
     }

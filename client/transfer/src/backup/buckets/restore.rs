@@ -2,16 +2,18 @@
 //!
 //! Invariants
 //! - The bucket has a mark until it is complete.
-//! - No value that a client has written meanwhile is deleted.
+//! - No value that a client has written meanwhile is deleted or covered.
+//! - The service takes each saved value once, in its order. So restores of one point may overlap.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use xsan_client::{Bucket, ControlClient, ObjectClient, PutOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue, SavedValue};
+use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue};
 
-use super::{Entry, find_mark, values_of};
+use super::{Entry, find_mark, has, values_of};
 use crate::backup::chunks::{Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
 use crate::backup::error::{BackupError, Damage};
 use crate::backup::point::Point;
@@ -44,24 +46,35 @@ pub async fn restore(
     let mark = format!("{MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" });
     request.conflicts = *conflicts;
     let continues = create(client, &bucket, request, &mark).await?;
-    let settings = |last_key| RestoreBucketRequest {
+    let settings = |is_last| RestoreBucketRequest {
         name: String::new(),
         record: saved.record.clone(),
         with_rules,
-        last_key,
+        key: mark.clone(),
+        is_last,
     };
-    let filler = Filler { monitor, bucket, parts, with_rules, continues, done_bytes: AtomicU64::new(0) };
+    let (done_bytes, spared, damage) = Default::default();
+    let mut filler = Filler { monitor, bucket, parts, with_rules, continues, done_bytes, spared, damage };
     let work = async {
-        filler.bucket.restore_settings(settings(String::new())).await?;
+        filler.bucket.restore_settings(settings(false)).await?;
         filler.fill(entries).await?;
-        Ok::<(), TransferError>(filler.bucket.restore_settings(settings(mark)).await?)
+        if filler.damage.get().is_none() {
+            filler.bucket.restore_settings(settings(true)).await?;
+        }
+        Ok::<(), TransferError>(())
     };
     let filled = cancellations
         .unless_cancelled(monitor.meter(Stage::Restore).during(&filler.done_bytes, point.size_bytes, work))
         .await;
+    if let Some(damage) = filler.damage.take().filter(|_| filled.is_ok()) {
+        monitor.warn(format_args!(
+            "bucket {name} lacks the objects of damaged files; restore an intact copy of the repository, or delete the object {mark} to keep the rest"
+        ));
+        return Err(damage);
+    }
     match &filled {
         Err(cause) if cause.code() == Code::Denied && !continues => {
-            filler.bucket.delete(&find_mark(&filler.bucket).await?.unwrap_or_default(), &[]).await?;
+            filler.bucket.delete(&mark, &[]).await?;
             filler.bucket.delete_bucket().await?;
         }
         Err(_) => monitor
@@ -74,7 +87,10 @@ pub async fn restore(
         }
         Ok(()) => {}
     }
-    filled
+    match filler.spared.into_inner() {
+        0 => filled,
+        count => filled.and(Err(BackupError::KeysWritten { name, count }.into())),
+    }
 }
 
 /// Creates the bucket with its mark. Returns whether an earlier run has done that.
@@ -91,8 +107,9 @@ async fn create(
             bucket.put(mark, MARK_TEXT, &PutOptions::default()).await?;
             Ok(false)
         }
-        found => match found.about("bucket", &name).map(|_| find_mark(bucket))?.await? {
-            Some(other) if other == mark => Ok(true),
+        Err(error) => Err(error).about("bucket", &name),
+        Ok(_) if has(bucket, mark).await? => Ok(true),
+        Ok(_) => match find_mark(bucket).await? {
             Some(mark) => Err(BackupError::BucketIncomplete { name, mark }.into()),
             None => Err(BackupError::BucketExists { name }.into()),
         },
@@ -106,6 +123,10 @@ struct Filler<'a> {
     with_rules: bool,
     continues: bool,
     done_bytes: AtomicU64,
+    /// The keys that lack saved values, because a client has written them first.
+    spared: AtomicU64,
+    /// The first damage of the repository. The other keys are still restored.
+    damage: OnceLock<TransferError>,
 }
 
 impl Filler<'_> {
@@ -119,32 +140,48 @@ impl Filler<'_> {
     }
 
     async fn fill_key(&self, entries: &[Entry]) -> Result<(), TransferError> {
-        let key = &entries[0].value.key;
-        let spare = || {
-            self.monitor.warn(format_args!("object {key:?} is not restored, because a client has written it"))
-        };
-        let present = if self.continues { values_of(&self.bucket, key).await? } else { Vec::new() };
-        let stamp = |of: &SavedValue| (of.modified_unix_ms, of.is_delete_marker, of.etag.clone());
-        if !present.iter().map(stamp).eq(entries.iter().take(present.len()).map(|entry| stamp(&entry.value)))
-        {
-            spare();
-            return Ok(());
-        }
-        for (index, entry) in entries.iter().enumerate() {
-            if index >= present.len() {
+        let (key, mut index) = (&entries[0].value.key, 0);
+        let mut must_look = self.continues;
+        while let Some(entry) = entries.get(index) {
+            let mut next = index + 1;
+            if std::mem::take(&mut must_look) {
+                let present = values_of(&self.bucket, key).await?;
+                next = present
+                    .iter()
+                    .zip(entries)
+                    .take_while(|(one, saved)| one.restored_id == saved.value.id)
+                    .count();
+                if next < index || next < present.len().min(entries.len()) {
+                    self.spared.fetch_add(1, Ordering::Relaxed);
+                    self.monitor.warn(format_args!(
+                        "object {key:?} is not restored, because a client has written it"
+                    ));
+                    return Ok(());
+                }
+            } else {
+                let previous_id = index.checked_sub(1).map_or(0, |previous| entries[previous].value.id);
                 let (record, layout) = (entry.value.record.clone(), entry.layout.clone());
-                let restored =
-                    RestoredValue { record, layout, with_rules: self.with_rules, is_first: index == 0 };
+                let restored = RestoredValue { record, layout, with_rules: self.with_rules, previous_id };
                 let mut content = Content::new(&self.parts, entry);
-                match self.bucket.restore_value(&entry.value, restored, &mut content).await {
-                    Err(error) if error.code() == Code::ConditionFailed => {
-                        spare();
+                let stored = self.bucket.restore_value(&entry.value, restored, &mut content).await;
+                match content.outcome(stored) {
+                    // A client or another restore was faster.
+                    Err(error) if error.code() == Code::ConditionFailed => (must_look, next) = (true, index),
+                    Err(error) if error.code() == Code::BackupDamaged => {
+                        self.monitor.warn(format_args!(
+                            "object {key:?} is not restored, because its data is damaged"
+                        ));
+                        _ = self.damage.set(error);
                         return Ok(());
                     }
-                    stored => content.outcome(stored)?,
+                    stored => stored?,
                 }
             }
-            self.done_bytes.fetch_add(entry.value.size_bytes, Ordering::Relaxed);
+            self.done_bytes.fetch_add(
+                entries[index..next].iter().map(|entry| entry.value.size_bytes).sum(),
+                Ordering::Relaxed,
+            );
+            index = next;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Reads the tree and the chunks of a point, for a restore.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use futures::stream::FuturesUnordered;
 use ring::digest::{SHA256, digest};
 use tokio::sync::Mutex;
 use xsan_client::{ObjectError, Piece, Pieces};
+use xsan_protocol::error::Code;
 
 use super::{Chunk, TreeEntry, read_tree};
 use crate::backup::error::Damage;
@@ -27,6 +28,8 @@ pub struct Parts {
     chain: Vec<Arc<Point>>,
     /// By point and part. The one that was used last is first.
     cached: Mutex<VecDeque<((u32, u32), Bytes)>>,
+    /// The parts that are known to be damaged. They are not fetched again.
+    damaged: Mutex<BTreeSet<(u32, u32)>>,
 }
 
 impl Parts {
@@ -42,6 +45,7 @@ impl Parts {
             repository: repository.clone(),
             chain,
             cached: Mutex::default(),
+            damaged: Mutex::default(),
         };
         unblocked(move || {
             let (point, mut entries) = (parts.chain.last().expect("a chain has its point"), Vec::new());
@@ -58,15 +62,18 @@ impl Parts {
         let part =
             match cached.iter().position(|(other, _)| *other == key).and_then(|index| cached.remove(index)) {
                 Some((_, part)) => part,
+                None if self.damaged.lock().await.contains(&key) => return Err(invalid()),
                 None => {
                     let (monitor, repository, point) =
                         (self.monitor.clone(), self.repository.clone(), Arc::clone(point));
-                    Bytes::from(
-                        unblocked(move || {
-                            marking(&monitor, &repository, &point, point.part(&repository, key.1 as usize))
-                        })
-                        .await?,
-                    )
+                    let fetched = unblocked(move || {
+                        marking(&monitor, &repository, &point, point.part(&repository, key.1 as usize))
+                    });
+                    let fetched = fetched.await;
+                    if fetched.as_ref().is_err_and(|error| error.code() == Code::BackupDamaged) {
+                        self.damaged.lock().await.insert(key);
+                    }
+                    Bytes::from(fetched?)
                 }
             };
         cached.push_front((key, part.clone()));

@@ -72,6 +72,10 @@ fn check_volume(before: &ClusterState, old: &Volume, new: Option<&Volume>) -> Ch
         new.is_some_and(|new| new.name == old.name && (new.handle == old.handle || new.top == old.top));
     let is_held = before.holds.valid(old.id).next().is_some();
     rule("it is not deleted, renamed or rolled back while a guest holds it", stays || !is_held)?;
+    rule(
+        "it is not deleted, renamed or rolled back while it is exported",
+        stays || old.exports().is_empty(),
+    )?;
     let Some(new) = new else { return Ok(()) };
     if old.snapshot_of.is_some() {
         return rule(
@@ -84,7 +88,10 @@ fn check_volume(before: &ClusterState, old: &Volume, new: Option<&Volume>) -> Ch
         new.erasing_since.is_none() || new.size_bytes <= old.size_bytes,
     )?;
     let is_valid = |token| old.accepts(token) || token.0 >= before.map.layer_end.0;
-    rule("an ended token never becomes valid again", new.tokens.iter().copied().all(is_valid))
+    rule(
+        "an ended token never becomes valid again",
+        new.tokens.iter().copied().chain(new.path_tokens()).all(is_valid),
+    )
 }
 
 fn is_published(before: &ClusterMap, after: &ClusterMap) -> bool {

@@ -245,6 +245,8 @@ fn commands_and_replies_survive_their_encoding() {
             url: "http://a.test".into(),
             token: "b".into(),
         }),
+        Command::EndNvmePaths(proto::command::EndNvmePaths { nodes: vec![1] }),
+        Command::ConfirmNvme(proto::command::ConfirmNvme { version: 9 }),
         Command::RemoveWebhook(proto::DeleteWebhookRequest { name: "a".into() }),
     ];
     for command in commands {

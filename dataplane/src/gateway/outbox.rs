@@ -1,7 +1,7 @@
 //! Outbox: gathers the replies of one connection while the writer is busy, and sends them in one `writev`.
 //!
 //! Requests that complete in one turn of the event loop share a batch, because the writer's task runs last.
-//! At queue depth one the writer sends each reply at once. Used by `session` and `request`.
+//! At queue depth one the writer sends each reply at once. Used by the gateways on TCP.
 //!
 //! Invariants
 //! - A reply is added whole or not at all, so replies never interleave.
@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use monoio::io::AsyncWriteRent;
 
-use super::wire;
 use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::Permit;
 use crate::volume::request::Segment;
@@ -64,7 +63,7 @@ impl Outbox {
         }
     }
 
-    /// Adds one reply, or one chunk of a structured reply; `add` pushes its bytes.
+    /// Adds one reply, or one chunk of it; `add` pushes its bytes.
     pub fn push(&self, permits: impl IntoIterator<Item = Permit>, add: impl FnOnce(&mut Gather)) {
         assert!(self.state.get() != State::Closing, "the session closes the outbox after its last reply");
         if self.is_aborted() {
@@ -208,46 +207,6 @@ pub(super) fn push_plain(gather: &mut Gather, segments: Vec<Segment>) {
         match segment {
             Segment::Data(buffer) => gather.push_data(buffer),
             Segment::Zero(bytes) => gather.push_zeroes(bytes as usize),
-        }
-    }
-}
-
-/// Adds data as chunks and zeroes as holes, starting at `offset`. With `done`, the last chunk ends the reply.
-pub(super) fn push_chunks(
-    gather: &mut Gather,
-    cookie: u64,
-    mut offset: u64,
-    segments: Vec<Segment>,
-    done: bool,
-) {
-    let mut segments = segments.into_iter().peekable();
-    while let Some(segment) = segments.next() {
-        match segment {
-            Segment::Zero(mut bytes) => {
-                while let Some(Segment::Zero(more)) =
-                    segments.next_if(|next| matches!(next, Segment::Zero(_)))
-                {
-                    bytes += more;
-                }
-                let last = done && segments.peek().is_none();
-                gather.push_head(&wire::chunk_hole(cookie, offset, bytes, last));
-                offset += u64::from(bytes);
-            }
-            Segment::Data(first) => {
-                let mut bytes = first.len();
-                let mut run = vec![];
-                while let Some(Segment::Data(more)) =
-                    segments.next_if(|next| matches!(next, Segment::Data(_)))
-                {
-                    bytes += more.len();
-                    run.push(more);
-                }
-                let last = done && segments.peek().is_none();
-                gather.push_head(&wire::chunk_data(cookie, offset, bytes, last));
-                gather.push_data(first);
-                run.into_iter().for_each(|buffer| gather.push_data(buffer));
-                offset += bytes as u64;
-            }
         }
     }
 }

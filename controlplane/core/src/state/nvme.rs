@@ -1,0 +1,278 @@
+//! Commands about NVMe hosts and the volumes that are exported to them. They begin at feature level `NVME`.
+//!
+//! `paths` decides which controller of a host serves, and `reservations` which hosts may use a volume.
+//!
+//! Invariant: an exported volume is not deleted, renamed, shrunk or overwritten, whether its host is connected or not.
+
+mod invariants;
+mod paths;
+mod reservations;
+
+use std::sync::Arc;
+
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, NVME_HOSTS_MAX, VOLUME_EXPORTS_MAX};
+use xsan_protocol::map::{Access, Volume};
+use xsan_protocol::nvme::UUID_BYTES;
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::proto::{DeleteNvmeHostRequest, HoldMode, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
+
+use super::attach::is_owned_by_other;
+use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, UnexportVolume};
+use super::error::StateError;
+use super::{ClusterState, Touched, check_name};
+
+const HOST: &str = "NVMe host";
+/// Higher numbers are reserved.
+const NAMESPACE_MAX: u32 = u32::MAX - 2;
+
+impl ClusterState {
+    pub const fn nvme(&self) -> &Arc<NvmeTable> {
+        &self.nvme
+    }
+
+    fn change_nvme(&mut self, touched: &mut Touched) -> &mut NvmeTable {
+        touched.nvme = true;
+        let version = self.next_version().0;
+        let table = Arc::make_mut(&mut self.nvme);
+        table.version = version;
+        table
+    }
+
+    fn change_host(&mut self, id: u32, touched: &mut Touched) -> &mut NvmeHost {
+        self.change_nvme(touched)
+            .hosts
+            .iter_mut()
+            .find(|host| host.id == id)
+            .expect("the caller has found it")
+    }
+
+    fn change_namespace(&mut self, id: VolumeId, touched: &mut Touched) -> &mut NvmeNamespace {
+        touched.volumes.insert(id);
+        self.map.volumes[&id].nvme.as_mut().expect("the caller has found it")
+    }
+
+    fn change_export(&mut self, id: VolumeId, host: u32, touched: &mut Touched) -> &mut NvmeExport {
+        let exports = &mut self.change_namespace(id, touched).exports;
+        exports.iter_mut().find(|export| export.host == host).expect("the caller has found it")
+    }
+
+    pub fn nvme_host(&self, name: &str) -> Result<&NvmeHost, StateError> {
+        self.nvme.host_named(name).ok_or_else(|| StateError::NvmeHostNotFound { name: name.to_owned() })
+    }
+
+    fn hosts_of<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a NvmeHost> {
+        volume.exports().iter().filter_map(|export| self.nvme.host(export.host))
+    }
+
+    /// The names of the hosts that a volume is exported to.
+    pub fn exported_to(&self, volume: &Volume) -> Vec<String> {
+        self.hosts_of(volume).map(|host| host.name.clone()).collect()
+    }
+
+    pub(super) fn check_not_exported(&self, volume: &Volume) -> Result<(), StateError> {
+        match volume.exports() {
+            [] => Ok(()),
+            _ => {
+                Err(StateError::VolumeExported { name: volume.name.clone(), hosts: self.exported_to(volume) })
+            }
+        }
+    }
+
+    /// Refuses a guest or a lock that relies on having no other writer.
+    pub(super) fn check_no_writing_host(&self, volume: &Volume) -> Result<(), StateError> {
+        if volume.exports().iter().all(|export| export.read_only) {
+            Ok(())
+        } else {
+            self.check_not_exported(volume)
+        }
+    }
+
+    /// An exclusive volume belongs to its host, also while that is not connected.
+    pub(super) fn check_exclusive_export(&self, volume: &Volume, owner: &str) -> Result<(), StateError> {
+        let is_taken =
+            volume.access == Access::Exclusive && self.hosts_of(volume).any(|host| host.owner() != owner);
+        if is_taken { self.check_not_exported(volume) } else { Ok(()) }
+    }
+
+    /// Called before a volume gets another content. Its next export has another number and UUID.
+    ///
+    /// A host that has missed the unexport then drops the device, and the writes that it has queued fail.
+    pub(super) fn forget_namespace(&mut self, id: VolumeId, touched: &mut Touched) {
+        if self.map.volumes.get(&id).is_some_and(|volume| volume.nvme.is_some()) {
+            self.map.volumes[&id].nvme = None;
+            touched.volumes.insert(id);
+        }
+    }
+
+    pub(super) fn add_nvme_host(
+        &mut self,
+        add: &AddNvmeHost,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let new = add.host.as_ref().ok_or(CommandError::Field { field: "host" })?;
+        let (name, revision) = (new.name.clone(), self.next_version().0);
+        check_name(HOST, &name)?;
+        let old = self.nvme.host_named(&name).cloned();
+        if old.as_ref().is_some_and(|old| old.request == new.request) {
+            return Ok(Reply::Done);
+        } else if old.is_some() && !add.replaces {
+            return Err(StateError::CatalogExists { what: HOST, name });
+        } else if self.nvme.host_with(&new.nqn).is_some_and(|other| other.name != name) {
+            let problem =
+                "another host has this NQN; a cloned machine needs its own /etc/nvme/hostnqn".to_owned();
+            return Err(StateError::CatalogInvalid { what: HOST, name, problem });
+        } else if old.as_ref().is_some_and(|old| old.active.is_some() && !old.volumes.is_empty()) {
+            // Linux removes the devices when its secret is refused, even if they are mounted.
+            let problem = "it uses its volumes; unmount them and run nvme disconnect there, or shut it out with xsan-cli nvme unexport".to_owned();
+            return Err(StateError::CatalogInvalid { what: HOST, name, problem });
+        }
+        let new = NvmeHost {
+            revision,
+            controllers: Vec::new(),
+            active: None,
+            active_since: 0,
+            volumes: Vec::new(),
+            ..new.clone()
+        };
+        if let Some(NvmeHost { id, volumes, created_unix_ms, .. }) = old {
+            *self.change_host(id, touched) = NvmeHost { id, volumes, created_unix_ms, ..new };
+            return Ok(Reply::Done);
+        }
+        if self.nvme.hosts.len() >= NVME_HOSTS_MAX {
+            return Err(StateError::CatalogFull { what: "NVMe hosts", max: NVME_HOSTS_MAX });
+        }
+        let id = self.nvme.last_host.checked_add(1).ok_or(StateError::IdsUsedUp { what: HOST })?;
+        let table = self.change_nvme(touched);
+        if table.subsystem.is_empty() {
+            table.subsystem.clone_from(&add.subsystem);
+        }
+        table.last_host = id;
+        table.hosts.push(NvmeHost { id, ..new });
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_nvme_host(
+        &mut self,
+        remove: &DeleteNvmeHostRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let Some(host) = self.nvme.host_named(&remove.name) else { return Ok(Reply::Done) };
+        if let Some(first) = host.volumes.first() {
+            let example = self.map.volumes[&VolumeId(*first)].name.clone();
+            return Err(StateError::NvmeHostInUse {
+                name: host.name.clone(),
+                count: host.volumes.len(),
+                example,
+            });
+        }
+        self.change_nvme(touched).hosts.retain(|host| host.name != remove.name);
+        Ok(Reply::Done)
+    }
+
+    /// Exports a volume, or changes whether its export is read-only.
+    pub(super) fn export_volume(
+        &mut self,
+        new: &ExportVolume,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let (id, host) = (VolumeId(new.volume), self.nvme_host(&new.host)?.clone());
+        let volume = self.map.volumes.get(&id).filter(|volume| !is_internal(&volume.name));
+        let volume = volume.ok_or(StateError::VolumeIdNotFound { id })?;
+        let read_only = new.read_only || volume.snapshot_of.is_some();
+        let old = volume.exports().iter().find(|export| export.host == host.id).copied();
+        if old.is_some_and(|old| old.read_only == read_only) {
+            return Ok(Reply::Done);
+        }
+        self.check_may_export(volume, &host, read_only)?;
+        if let Some(old) = old {
+            // It gets a new path, so that no write lands behind the change.
+            let kept = NvmeExport {
+                host: old.host,
+                read_only,
+                is_used: old.is_used,
+                lost_in: old.lost_in,
+                ..NvmeExport::default()
+            };
+            *self.change_export(id, host.id, touched) = kept;
+            return Ok(Reply::Done);
+        }
+        self.check_room_for_export(volume, &host)?;
+        if new.uuid.len() != UUID_BYTES {
+            return Err(CommandError::Field { field: "uuid" }.into());
+        }
+        if volume.snapshot_of.is_none() && volume.attached_nodes.len() > volume.path_tokens().count().min(1) {
+            // The leader fences the clients of dead nodes before the first path, as before any other open.
+            self.delay_opens(id, &host.owner());
+        }
+        if self.map.volumes[&id].nvme.is_none() {
+            let table = self.change_nvme(touched);
+            table.last_namespace += 1;
+            let (number, uuid) = (table.last_namespace, new.uuid.clone());
+            self.map.volumes[&id].nvme = Some(Box::new(NvmeNamespace { number, uuid, ..Default::default() }));
+        }
+        let export = NvmeExport { host: host.id, read_only, ..NvmeExport::default() };
+        self.change_namespace(id, touched).exports.push(export);
+        let volumes = &mut self.change_host(host.id, touched).volumes;
+        volumes.insert(volumes.partition_point(|other| *other < id.0), id.0);
+        Ok(Reply::Done)
+    }
+
+    fn check_may_export(&self, volume: &Volume, host: &NvmeHost, read_only: bool) -> Result<(), StateError> {
+        // A host does not see the locks on the file of a pool.
+        let nodes = Vec::from_iter(self.locks.nodes(volume.id).into_iter().map(|node| self.node_name(node)));
+        if !read_only && !nodes.is_empty() {
+            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
+        }
+        self.check_may_open(volume, &host.owner())?;
+        if is_owned_by_other(volume, &host.owner()) {
+            return Err(self.owned(volume));
+        }
+        let holds =
+            Vec::from_iter(self.holds.valid(volume.id).filter(|hold| hold.mode() == HoldMode::Exclusive));
+        if read_only || holds.is_empty() { Ok(()) } else { Err(self.held(volume, holds)) }
+    }
+
+    fn check_room_for_export(&self, volume: &Volume, host: &NvmeHost) -> Result<(), StateError> {
+        let full = |what, name: &str, max| {
+            let problem =
+                format!("it has {max} exports, which is the limit; end one with xsan-cli nvme unexport");
+            Err(StateError::CatalogInvalid { what, name: name.to_owned(), problem })
+        };
+        if volume.exports().len() >= VOLUME_EXPORTS_MAX {
+            full("volume", &volume.name, VOLUME_EXPORTS_MAX)
+        } else if host.volumes.len() >= HOST_EXPORTS_MAX {
+            full(HOST, &host.name, HOST_EXPORTS_MAX)
+        } else if self.nvme.hosts.iter().map(|host| host.volumes.len()).sum::<usize>() >= EXPORTS_MAX {
+            Err(StateError::CatalogFull { what: "exports", max: EXPORTS_MAX })
+        } else if self.nvme.last_namespace >= NAMESPACE_MAX {
+            Err(StateError::IdsUsedUp { what: "namespace" })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Ends an export. A claim stays until no write of the host can land.
+    pub(super) fn unexport_volume(
+        &mut self,
+        end: &UnexportVolume,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let (id, host) = (VolumeId(end.volume), self.nvme_host(&end.host)?);
+        if host.volumes.contains(&id.0) {
+            self.remove_export(id, host.id, touched);
+            self.delay_opens(id, &self.map.volumes[&id].owner.clone());
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(super) fn remove_export(&mut self, id: VolumeId, host: u32, touched: &mut Touched) {
+        self.change_host(host, touched).volumes.retain(|other| *other != id.0);
+        let namespace = self.change_namespace(id, touched);
+        namespace.exports.retain(|export| export.host != host);
+        reservations::unregister(namespace, |registrant| registrant.host == host);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,272 @@
+//! The paths of NVMe hosts: exactly one controller of a host serves, and a former one never writes again.
+//!
+//! Linux repeats a write on another path a few milliseconds after the first has closed. A late first copy would then
+//! overwrite newer data. So a failover has these steps:
+//! 1. The active controller ends: its gateway reports that, or its node loses its lease or an attachment.
+//! 2. The same commit ends its fencing tokens, and gives new ones to the oldest other controller.
+//! 3. The leader sees that every data process which may serve has this map, and commits `ConfirmNvme`.
+//! 4. The successor begins to serve.
+//!
+//! A gateway numbers its controllers. So a late report cannot bring an ended one back.
+
+use std::collections::BTreeSet;
+
+use xsan_protocol::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeId};
+use xsan_protocol::limits::NVME_CONTROLLERS_MAX;
+use xsan_protocol::map::{Durability, Volume};
+use xsan_protocol::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost, NvmeReport};
+
+use crate::state::command::{CommandError, ConfirmNvme, EndNvmePaths, Reply, ReportNvme};
+use crate::state::error::StateError;
+use crate::state::{ClusterState, Touched};
+
+impl ClusterState {
+    /// The map that paths or reservations wait for, unless all data processes know it.
+    pub fn nvme_awaited(&self) -> Option<MapVersion> {
+        Some(self.nvme_awaited).filter(|awaited| *awaited > self.map.nvme_known)
+    }
+
+    /// Lets the leader confirm the map of this command. Returns its version.
+    pub(super) fn await_map(&mut self) -> u64 {
+        self.nvme_awaited = self.next_version();
+        self.nvme_awaited.0
+    }
+
+    pub(in crate::state) fn confirm_nvme(
+        &mut self,
+        known: &ConfirmNvme,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let version = MapVersion(known.version).min(self.nvme_awaited);
+        if version > self.map.nvme_known {
+            (self.map.nvme_known, touched.settings) = (version, true);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn end_nvme_paths(
+        &mut self,
+        end: &EndNvmePaths,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.end_controllers(|controller| end.nodes.contains(&controller.node), touched);
+        Ok(Reply::Done)
+    }
+
+    fn end_controllers(&mut self, has_ended: impl Fn(&NvmeController) -> bool, touched: &mut Touched) {
+        if self.nvme.hosts.iter().flat_map(|host| &host.controllers).any(&has_ended) {
+            for host in &mut self.change_nvme(touched).hosts {
+                host.controllers.retain(|controller| !has_ended(controller));
+                host.active.take_if(|active| has_ended(active));
+            }
+        }
+    }
+
+    /// Takes over the state of a gateway. Does nothing if its data process is not registered any more.
+    pub(in crate::state) fn report_nvme(
+        &mut self,
+        command: &ReportNvme,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let report = command.report.as_ref().ok_or(CommandError::Field { field: "report" })?;
+        let node = NodeId(command.node);
+        if !self.is_registered(node, Incarnation(command.incarnation)) {
+            return Ok(Reply::Done);
+        }
+        let listed = self.update_gateway(command, report, touched);
+        let open = BTreeSet::from_iter(report.open.iter().map(|open| open.serial));
+        let is_closed =
+            |one: &NvmeController| one.serial <= report.last_serial && !open.contains(&one.serial);
+        self.end_controllers(|one| one.node == node.0 && is_closed(one), touched);
+        for new in report.open.iter().filter(|open| open.serial > listed && open.serial <= report.last_serial)
+        {
+            let controller = NvmeController { node: node.0, serial: new.serial };
+            let takes = |host: &NvmeHost| {
+                host.revision == new.revision && host.controllers.len() < NVME_CONTROLLERS_MAX
+            };
+            if self.nvme.host(new.host).is_some_and(takes) {
+                self.change_host(new.host, touched).controllers.push(controller);
+            }
+        }
+        for settled in &report.settled {
+            let id = VolumeId(settled.volume);
+            let export = self.export_through(id, node, settled.serial);
+            if let Some(export) = export.filter(|export| (1..=settled.lost_in).contains(&export.lost_in)) {
+                self.change_export(id, export.host, touched).lost_in = 0;
+            }
+        }
+        for request in &report.reservations {
+            let export = self.export_through(VolumeId(request.volume), node, request.serial);
+            if let Some(export) = export.filter(|export| export.last_request < request.number) {
+                self.change_reservation(export.host, request, touched);
+            }
+        }
+        Ok(Reply::Done)
+    }
+
+    /// The export whose path is this controller.
+    fn export_through(&self, id: VolumeId, node: NodeId, serial: u64) -> Option<NvmeExport> {
+        let is_meant =
+            |export: &&NvmeExport| export.has_path() && (export.node, export.serial) == (node.0, serial);
+        self.map.volumes.get(&id)?.exports().iter().find(is_meant).copied()
+    }
+
+    /// Returns the last serial number that the gateway had reported before.
+    fn update_gateway(&mut self, command: &ReportNvme, report: &NvmeReport, touched: &mut Touched) -> u64 {
+        let old = self.nvme.gateway(NodeId(command.node)).copied();
+        let listed =
+            old.filter(|old| old.incarnation == command.incarnation).map_or(0, |old| old.last_serial);
+        let free = || (0..).find(|slot| self.nvme.gateways.iter().all(|other| other.slot != *slot));
+        let new = NvmeGateway {
+            node: command.node,
+            incarnation: command.incarnation,
+            port: report.port,
+            discovery_port: report.discovery_port,
+            slot: old.map(|old| old.slot).or_else(free).expect("there are fewer nodes than numbers"),
+            last_serial: listed.max(report.last_serial),
+        };
+        if old != Some(new) {
+            let gateways = &mut self.change_nvme(touched).gateways;
+            gateways.retain(|other| other.node != new.node);
+            gateways.insert(gateways.partition_point(|other| other.node < new.node), new);
+        }
+        listed
+    }
+
+    /// Brings the paths in line with the changes of a command.
+    pub(in crate::state) fn publish_paths(&mut self, touched: &mut Touched) {
+        if self.nvme.version == 0 {
+            return;
+        }
+        self.mark_lost_writes(touched);
+        if !touched.nodes.is_empty() {
+            self.follow_nodes(touched);
+        }
+        let changed = touched.volumes.iter().filter_map(|id| self.map.volumes.get(id));
+        let (mut hosts, mut detached) = (BTreeSet::new(), BTreeSet::new());
+        for (volume, export) in
+            changed.flat_map(|volume| volume.exports().iter().map(move |one| (volume, one)))
+        {
+            hosts.insert(export.host);
+            if export.has_path() && !volume.attached_nodes.contains(&NodeId(export.node)) {
+                detached.insert((export.node, export.serial));
+            }
+        }
+        if !detached.is_empty() {
+            self.end_controllers(|one| detached.contains(&(one.node, one.serial)), touched);
+        }
+        if touched.nvme || !touched.nodes.is_empty() {
+            hosts.extend(self.nvme.hosts.iter().filter(|host| !self.is_settled(host)).map(|host| host.id));
+        }
+        for host in hosts {
+            self.choose_active(host, touched);
+            let host = self.nvme.host(host).expect("an export has its host").clone();
+            host.volumes.iter().for_each(|volume| self.follow_active(VolumeId(*volume), &host, touched));
+        }
+    }
+
+    /// Ends the controllers of data processes that were replaced, and forgets removed nodes.
+    fn follow_nodes(&mut self, touched: &mut Touched) {
+        let is_old = |one: &&NvmeGateway| !self.is_registered(NodeId(one.node), Incarnation(one.incarnation));
+        let old = BTreeSet::from_iter(self.nvme.gateways.iter().filter(is_old).map(|one| one.node));
+        self.end_controllers(|controller| old.contains(&controller.node), touched);
+        let removed =
+            Vec::from_iter(old.into_iter().filter(|node| !self.map.nodes.contains_key(&NodeId(*node))));
+        if !removed.is_empty() {
+            self.change_nvme(touched).gateways.retain(|gateway| !removed.contains(&gateway.node));
+        }
+    }
+
+    /// The controller that should serve. The active one gives way only if its node is about to stop.
+    fn wanted(&self, host: &NvmeHost) -> Option<NvmeController> {
+        host.active.iter().chain(&host.controllers).copied().min_by_key(|one| self.avoids(NodeId(one.node)))
+    }
+
+    /// Whether a host has the right active controller, and no path without one.
+    fn is_settled(&self, host: &NvmeHost) -> bool {
+        let has_path = |id: &u32| {
+            let exports = self.map.volumes[&VolumeId(*id)].exports();
+            exports.iter().any(|export| export.host == host.id && export.has_path())
+        };
+        self.wanted(host) == host.active && (host.active.is_some() || !host.volumes.iter().any(has_path))
+    }
+
+    fn choose_active(&mut self, id: u32, touched: &mut Touched) {
+        let host = self.nvme.host(id).expect("an export has its host");
+        let (former, wanted) = (host.active, self.wanted(host));
+        if wanted != former {
+            let since = self.await_map();
+            let host = self.change_host(id, touched);
+            host.controllers.retain(|controller| Some(*controller) != former);
+            (host.active, host.active_since) = (wanted, since);
+        }
+    }
+
+    /// Gives an export the path of its host's active controller.
+    fn follow_active(&mut self, id: VolumeId, host: &NvmeHost, touched: &mut Touched) {
+        let old = *self.map.volumes[&id]
+            .nvme
+            .as_ref()
+            .and_then(|one| one.export(host.id))
+            .expect("the host lists it");
+        let waits = !old.is_used && self.claims.of(id).next().is_some();
+        let wanted = host.active.filter(|_| !waits).unwrap_or_default();
+        if (old.node, old.serial) == (wanted.node, wanted.serial) {
+            return;
+        }
+        let mut new = NvmeExport {
+            host: old.host,
+            read_only: old.read_only,
+            is_used: old.is_used,
+            lost_in: old.lost_in,
+            ..NvmeExport::default()
+        };
+        if wanted.serial != 0
+            && self.grant(id, NodeId(wanted.node), &host.owner(), touched).is_ok()
+            && let Some(token) = self.new_path_token(id)
+        {
+            new = NvmeExport {
+                node: wanted.node,
+                serial: wanted.serial,
+                token: token.0,
+                since: self.await_map(),
+                is_used: true,
+                ..new
+            };
+        }
+        if new != old {
+            *self.change_export(id, host.id, touched) = new;
+        }
+    }
+
+    /// `None`: the numbers are used up. A snapshot is never written, so nothing has to be fenced.
+    pub(super) fn new_path_token(&mut self, id: VolumeId) -> Option<FencingToken> {
+        let volume = &self.map.volumes[&id];
+        if volume.snapshot_of.is_some() {
+            return Some(volume.handle.as_token());
+        }
+        self.map.layer_end.0.checked_add(2)?;
+        Some(FencingToken::from_counter(self.new_layer()))
+    }
+
+    /// Marks the exports whose unflushed writes this command may have lost. The next path of the host does not know them.
+    fn mark_lost_writes(&mut self, touched: &mut Touched) {
+        let version = self.next_version();
+        let has_lost = |id: &&_| self.map.groups.get(*id).is_some_and(|group| group.lost_in == version);
+        let pools = BTreeSet::from_iter(touched.groups.iter().filter(has_lost).map(|group| group.pool()));
+        if pools.is_empty() {
+            return;
+        }
+        let is_hit = |volume: &&Volume| {
+            volume.durability == Durability::OnFlush
+                && self.map.pools_with_data(volume).any(|(pool, _)| pools.contains(&pool.id))
+        };
+        let writes = |export: &&NvmeExport| export.is_used && !export.read_only;
+        let hit = self.map.volumes.values().filter(|volume| volume.nvme.is_some()).filter(is_hit);
+        let hit = hit
+            .flat_map(|volume| volume.exports().iter().filter(writes).map(|export| (volume.id, export.host)));
+        for (id, host) in Vec::from_iter(hit) {
+            self.change_export(id, host, touched).lost_in = version.0;
+        }
+    }
+}

@@ -1,0 +1,191 @@
+use xsan_protocol::ids::{FencingToken, NodeId};
+use xsan_protocol::proto::nvme_export::Outcome;
+use xsan_protocol::proto::nvme_report::Open;
+use xsan_protocol::proto::nvme_reservation_request::Action;
+use xsan_protocol::proto::{NvmeReport, NvmeReservationRequest};
+
+use super::*;
+use crate::sample;
+use crate::state::command::{self, Command, ConfirmNvme, EndNvmePaths, ReportNvme, SetAccess, TakeOver};
+
+const VM: VolumeId = VolumeId(1);
+
+/// Applies the command as every node does, and returns the message of a refusal.
+fn apply(state: &mut ClusterState, command: Command) -> Option<String> {
+    assert_eq!(Command::from_bytes(&command.to_bytes()).as_ref(), Ok(&command));
+    let (reply, _) = state.apply(&command);
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&*state));
+    if let Reply::Refused(refusal) = reply { Some(refusal.message) } else { None }
+}
+
+fn export(host: &str) -> Command {
+    Command::ExportVolume(ExportVolume {
+        volume: VM.0,
+        host: host.into(),
+        read_only: false,
+        uuid: vec![1; UUID_BYTES],
+    })
+}
+
+/// The hosts `a`, `b` and `c` have the ids 1 to 3.
+fn with_hosts(exported: &[&str]) -> ClusterState {
+    let mut state = sample::state(3, 3);
+    for name in ["a", "b", "c"] {
+        let host =
+            NvmeHost { name: name.into(), nqn: format!("nqn.{name}"), request: 1, ..NvmeHost::default() };
+        assert_eq!(
+            apply(
+                &mut state,
+                Command::AddNvmeHost(AddNvmeHost {
+                    host: Some(host),
+                    replaces: false,
+                    subsystem: "nqn.s".into()
+                })
+            ),
+            None
+        );
+    }
+    exported.iter().for_each(|host| assert_eq!(apply(&mut state, export(host)), None));
+    state
+}
+
+/// `open` has the serial numbers with their hosts.
+fn report(
+    state: &mut ClusterState,
+    node: u32,
+    last_serial: u64,
+    open: &[(u64, u32)],
+    reservations: &[NvmeReservationRequest],
+) {
+    let open = open.iter().map(|&(serial, host)| Open {
+        serial,
+        host,
+        revision: state.nvme.host(host).unwrap().revision,
+    });
+    let report = NvmeReport {
+        last_serial,
+        open: open.collect(),
+        reservations: reservations.to_vec(),
+        ..NvmeReport::default()
+    };
+    let incarnation = state.registered(NodeId(node)).unwrap().0;
+    assert_eq!(
+        apply(state, Command::ReportNvme(ReportNvme { node, incarnation, report: Some(report) })),
+        None
+    );
+}
+
+fn confirm(state: &mut ClusterState) {
+    apply(state, Command::ConfirmNvme(ConfirmNvme { version: state.version().0 }));
+}
+
+fn namespace(state: &ClusterState) -> &NvmeNamespace {
+    state.map.volumes[&VM].nvme.as_ref().unwrap()
+}
+
+fn path(state: &ClusterState, host: u32) -> Option<(u32, FencingToken)> {
+    let export = namespace(state).export(host)?;
+    Some((export.node, export.usable_token(&state.map)?))
+}
+
+#[test]
+fn a_successor_serves_only_when_all_refuse_the_former_path_which_never_returns() {
+    let mut state = with_hosts(&["a"]);
+    report(&mut state, 1, 10, &[(10, 1)], &[]);
+    report(&mut state, 2, 20, &[(20, 1)], &[]);
+    assert_eq!(path(&state, 1), None);
+    confirm(&mut state);
+    let (node, first) = path(&state, 1).unwrap();
+    assert!(node == 1 && state.map.volumes[&VM].accepts(first));
+
+    apply(&mut state, Command::EndNvmePaths(EndNvmePaths { nodes: vec![1] }));
+    assert!(path(&state, 1).is_none() && !state.map.volumes[&VM].accepts(first));
+    report(&mut state, 1, 10, &[(10, 1)], &[]);
+    confirm(&mut state);
+    assert_eq!(path(&state, 1).unwrap().0, 2);
+    assert_eq!(state.nvme.hosts[0].controllers.len(), 1);
+
+    // A report that is older than the controller does not end it. The end of its attachment does.
+    report(&mut state, 2, 19, &[], &[]);
+    assert!(path(&state, 1).is_some());
+    sample::close(&mut state, "vm", 2);
+    assert_eq!((state.nvme.hosts[0].active, path(&state, 1)), (None, None));
+}
+
+#[test]
+fn an_exclusive_volume_belongs_to_one_host_until_a_takeover() {
+    let mut state = with_hosts(&["a"]);
+    let exclusive = Command::SetAccess(SetAccess { volume: VM.0, access: Access::Exclusive.to_message() });
+    assert!(apply(&mut state, exclusive.clone()).unwrap().contains("exported to NVMe host a"));
+
+    let mut state = with_hosts(&[]);
+    assert_eq!([apply(&mut state, exclusive), apply(&mut state, export("a"))], [None, None]);
+    let open = command::Open {
+        volume: "vm".into(),
+        node: 1,
+        incarnation: state.registered(NodeId(1)).unwrap().0,
+        owner: "x".into(),
+    };
+    for refused in [export("b"), Command::Open(open)] {
+        assert!(apply(&mut state, refused).unwrap().contains("exported to NVMe host a"));
+    }
+    report(&mut state, 1, 10, &[(10, 1)], &[]);
+    assert_eq!(apply(&mut state, Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() })), None);
+    assert!(state.map.volumes[&VM].exports().is_empty() && state.nvme.hosts[0].active.is_some());
+}
+
+#[test]
+fn reservations_follow_the_specification_and_replace_the_tokens_of_losers() {
+    use Action::{Acquire, Clear, Preempt, Register, Release, Replace, Unregister};
+    use Outcome::{Conflict, Done, Invalid};
+    let (mut state, open) = (with_hosts(&["a", "b", "c"]), [(1, 1), (2, 2), (3, 3)]);
+    report(&mut state, 1, 3, &open, &[]);
+    // The host, its request with both keys and the type, the outcome, and the uses of all hosts afterwards.
+    let steps = [
+        (1, Acquire, 0, 0, 1, Conflict, "www"),
+        (1, Register, 0, 11, 0, Done, "www"),
+        (1, Register, 0, 12, 0, Conflict, "www"),
+        (2, Register, 0, 22, 0, Done, "www"),
+        (1, Acquire, 11, 0, 7, Invalid, "www"),
+        (1, Acquire, 11, 0, 3, Done, "wwr"),
+        (2, Acquire, 22, 0, 3, Conflict, "wwr"),
+        (2, Release, 22, 0, 3, Done, "wwr"),
+        (1, Release, 11, 0, 1, Invalid, "wwr"),
+        (2, Preempt, 22, 99, 2, Conflict, "wwr"),
+        (2, Preempt, 22, 11, 2, Done, "-w-"),
+        (1, Preempt, 11, 22, 2, Conflict, "-w-"),
+        (2, Replace, 22, 23, 0, Done, "-w-"),
+        (2, Unregister, 23, 0, 0, Done, "www"),
+        (2, Register, 0, 22, 0, Done, "www"),
+        (3, Register, 0, 33, 0, Done, "www"),
+        (3, Acquire, 33, 0, 6, Done, "-ww"),
+        (3, Replace, 33, 0, 0, Done, "-w-"),
+        (1, Register, 0, 11, 0, Done, "ww-"),
+        (1, Preempt, 11, 0, 1, Done, "wrr"),
+        (1, Clear, 11, 0, 0, Done, "www"),
+    ];
+    for (number, (host, action, key, other_key, kind, outcome, uses)) in (1..).zip(steps) {
+        confirm(&mut state);
+        let before = state.clone();
+        let (serial, host_id) = (u64::from(host), vec![0; UUID_BYTES]);
+        let request = NvmeReservationRequest {
+            serial,
+            volume: VM.0,
+            number,
+            host_id,
+            action: action.into(),
+            key,
+            other_key,
+            kind,
+            ignores_key: false,
+        };
+        (0..2).for_each(|_| report(&mut state, 1, 3, &open, std::slice::from_ref(&request)));
+        let now = namespace(&state);
+        let found = [1, 2, 3].map(|host| ["-", "r", "w"][now.allows(host) as usize]).concat();
+        assert_eq!((now.export(host).unwrap().outcome(), found.as_str()), (outcome, uses), "step {number}");
+        for loser in (1..=3).filter(|host| now.allows(*host) < namespace(&before).allows(*host)) {
+            assert!(!state.map.volumes[&VM].accepts(path(&before, loser).unwrap().1), "step {number}");
+            assert!(now.fenced_in > state.map.nvme_known.0);
+        }
+    }
+}

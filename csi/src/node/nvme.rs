@@ -1,0 +1,133 @@
+//! A volume that this host gets by NVMe. Neither its staging nor its I/O needs xsan-pool. All functions block.
+//!
+//! A writer first gets its own export and connects. Then it looks for other hosts.
+//! So of two hosts that stage a volume at once, at least one sees the other as connected, and gives way.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use xsan_client::ControlClient;
+use xsan_client::OpenVolume;
+use xsan_client::mapping::Initiator;
+use xsan_client::view::nvme::HostView;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::FileOwner;
+
+use super::device::Device;
+use super::format::Origin;
+use crate::error::{Error, Result};
+use crate::exports;
+use crate::request::Capability;
+
+/// Most volumes are no NVMe devices, so the look for a forgotten export must not delay their unstaging for long.
+const FORGOTTEN_WAIT: Duration = Duration::from_secs(3);
+/// The owner of a file that was never given one.
+const FIRST_OWNER: FileOwner = FileOwner { uid: 0, gid: 0, mode: 0o600 };
+
+pub struct Volume<'a> {
+    pub client: &'a ControlClient,
+    /// The name of this host.
+    pub host: &'a str,
+    pub name: &'a str,
+}
+
+fn run<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    Handle::current().block_on(work)
+}
+
+impl Volume<'_> {
+    fn initiator(&self) -> Initiator {
+        Initiator::of_this_host(Some(self.host))
+    }
+
+    pub fn attach(&self, links: &Path, capability: &Capability) -> Result<Device> {
+        run(async {
+            let mapped = self.initiator().map(self.client, self.name, capability.is_read_only).await?;
+            mapped
+                .missing_paths
+                .iter()
+                .for_each(|path| tracing::warn!("{} lacks the path to {path}", self.name));
+            let uuid = mapped.host.exports.first().map_or("", |export| &export.uuid);
+            let device = Device::adopt(links, self.name, uuid, mapped.device.clone())?;
+            if capability.is_read_only || capability.is_shared {
+                return Ok(device);
+            }
+            let others =
+                exports::end_absent(self.client, self.name, Some(HostView::of(&mapped.host).name)).await?;
+            if others.is_empty() {
+                return Ok(device);
+            }
+            Err(Error::InUse { id: self.name.to_owned(), nodes: others.join(", ") })
+        })
+    }
+
+    /// Flushes the device, and ends the export. A device that has failed must end too.
+    pub fn end(&self) -> Result<()> {
+        run(async { Ok(self.initiator().unmap(self.client, self.name, true).await.map(drop)?) })
+    }
+
+    /// Ends an export that this host may have from before its boot.
+    pub fn end_forgotten(&self) {
+        let found = Handle::current().block_on(async {
+            tokio::time::timeout(FORGOTTEN_WAIT, self.initiator().find(self.client)).await
+        });
+        let result = match found {
+            Ok(Ok(Some(host))) if HostView::of(&host).volumes.contains(&self.name) => self.end(),
+            Ok(Err(error)) if error.code() != Code::UpgradeUnfinished => Err(error.into()),
+            Err(_) => Err(Error::InProgress("the list of NVMe hosts".to_owned())),
+            Ok(_) => Ok(()),
+        };
+        if let Err(error) = result {
+            tracing::warn!(
+                code = error.code().number(),
+                "{} may still be exported to this host: {error}",
+                self.name
+            );
+        }
+    }
+
+    /// The id of the volume, and the owner of its file.
+    async fn owner(&self) -> Result<(u32, FileOwner)> {
+        let (pool, file) = self.name.split_once('/').expect("the name has its pool");
+        let mut found = self.client.list_pool(pool, file).await?;
+        let id = found.files.pop().ok_or_else(|| Error::NotFound(format!("volume {}", self.name)))?.id;
+        Ok((id, found.owners.remove(&id).unwrap_or(FIRST_OWNER)))
+    }
+}
+
+impl Origin for Volume<'_> {
+    fn group(&self) -> Result<u32> {
+        // A snapshot is no file.
+        if self.name.contains('@') { Ok(0) } else { run(async { Ok(self.owner().await?.1.gid) }) }
+    }
+
+    fn set_group(&self, gid: u32) -> Result<()> {
+        run(async {
+            let (id, owner) = self.owner().await?;
+            Ok(self.client.set_file_owner(id, FileOwner { gid, ..owner }).await?)
+        })
+    }
+
+    fn is_empty(&self) -> Result<bool> {
+        run(async {
+            let volume = OpenVolume::open(self.client, self.name).await?;
+            let (mut extents, mut has_data) = (volume.changed_extents(0..volume.size_bytes()), false);
+            while !has_data && let Some(extent) = extents.next().await? {
+                has_data = extent.is_data;
+            }
+            volume.close().await;
+            Ok(!has_data)
+        })
+    }
+
+    fn empty(&self, size_bytes: u64) -> Result<()> {
+        run(async {
+            let volume = OpenVolume::open(self.client, self.name).await?;
+            volume.zero(0, size_bytes).await?;
+            volume.flush().await?;
+            volume.close().await;
+            Ok(())
+        })
+    }
+}

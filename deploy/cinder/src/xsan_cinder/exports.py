@@ -1,0 +1,128 @@
+"""Exports of volumes to compute hosts, by NVMe over TCP.
+
+A connector is the description of a host that os-brick makes. Its NQN identifies the host.
+
+Invariants
+- A host that has an export or a connection is never replaced, because that ends the connections of all its volumes.
+- An export stays while any attachment on its host needs it.
+- The hosts and exports of other prefixes are never changed.
+"""
+
+import hashlib
+import ipaddress
+import logging
+import re
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from .cli import MISSING, Cli, Code, XsanError, ignoring
+
+LOG = logging.getLogger(__name__)
+
+Connector = Mapping[str, Any]
+
+
+def is_shared(connector: Connector, attached: Sequence[Connector]) -> bool:
+    """Whether another attachment needs the export that `connector` gives up.
+
+    `attached` has the connectors of all attachments of the volume. It includes the one that ends, unless Cinder has
+    connected the volume for itself, for example to upload it. So counting the attachments of the host is not enough.
+    """
+    on_host = [other for other in attached if other.get("nqn") == connector.get("nqn")]
+    if connector in on_host:
+        on_host.remove(connector)
+    return bool(on_host)
+
+
+def parse_networks(networks: Sequence[str]) -> set[str]:
+    try:
+        return {str(ipaddress.ip_network(network, strict=False)) for network in networks}
+    except ValueError as error:
+        raise XsanError(str(error)) from error
+
+
+class Exports:
+    """The NVMe hosts whose names begin with one prefix, and their exports."""
+
+    def __init__(self, cli: Cli, prefix: str, networks: Sequence[str] = ()) -> None:
+        """Hosts may connect from `networks`. Without any, each may connect only from the address in its connector."""
+        self._cli = cli
+        self._prefix = f"{prefix}host-"
+        self._networks = parse_networks(networks)
+        self._locks: dict[str, threading.Lock] = {}
+
+    def attach(self, name: str, connector: Connector, is_multiattach: bool = False) -> dict[str, Any]:
+        """Exports a volume, and returns the connection properties for the `nvmeof` connector of os-brick."""
+        nqn = connector.get("nqn")
+        if not nqn:
+            raise XsanError(f"host {connector.get('host')} has no NQN; install nvme-cli there")
+        if not (connector.get("multipath") and connector.get("nvme_native_multipath")):
+            LOG.warning("Host %s does not use multipath, so its I/O stops while one node is down", connector.get("host"))
+        # `health` warns about several writers unless the volume is shared.
+        access = "shared" if is_multiattach else "any"
+        if self._cli.run("volume", "info", name)["access"] != access:
+            self._cli.run("volume", "set", name, "--access", access)
+        # Another attach could replace the host between these steps.
+        with self._locks.setdefault(nqn, threading.Lock()):
+            export = self._cli.run("nvme", "export", name, "--host", self._prepare_host(connector))
+        if not export["portals"]:
+            raise XsanError("no node serves NVMe; xsan-cli health shows why")
+        return {
+            "target_nqn": export["subsystem"],
+            "host_nqn": nqn,
+            "portals": [(portal["address"], portal["port"], "tcp") for portal in export["portals"]],
+            # All volumes are in one subsystem. os-brick finds the device by this UUID, which is not Cinder's id.
+            "vol_uuid": export["uuid"],
+            "discard": True,
+        }
+
+    def detach(self, name: str, connector: Connector | None, attached: Sequence[Connector] = ()) -> None:
+        """Ends the export to a host, unless it is shared. Without a connector, it ends all exports."""
+        if connector is None:
+            self.detach_all(name)
+        elif not is_shared(connector, attached):
+            host = self._find_host(connector.get("nqn"))
+            # Even if the export is not listed: an earlier call may have ended before the host was fenced.
+            if host is not None and host["name"].startswith(self._prefix):
+                self._unexport(name, host["name"])
+
+    def detach_all(self, name: str) -> None:
+        with ignoring(*MISSING):
+            for host in self._cli.run("volume", "info", name)["nvme_hosts"]:
+                if host.startswith(self._prefix):
+                    self._unexport(name, host)
+
+    def _unexport(self, name: str, host: str) -> None:
+        with ignoring(*MISSING):
+            self._cli.run("nvme", "unexport", name, "--host", host, "--yes")
+
+    def _find_host(self, nqn: str | None) -> Any:
+        return next((host for host in self._cli.run("nvme", "host", "list") if host["nqn"] == nqn), None)
+
+    def _prepare_host(self, connector: Connector) -> str:
+        """Adds or updates the host, and returns its name."""
+        nqn = connector["nqn"]
+        networks = self._networks or parse_networks([connector.get("ip", "")])
+        # os-brick passes no secret to the kernel.
+        options = ["--nqn", nqn, "--no-secret", "--network", ",".join(sorted(networks))]
+        host = self._find_host(nqn)
+        if host is None:
+            label = re.sub(r"[^A-Za-z0-9_-]", "-", str(connector.get("host", "")).split(".")[0])[:40]
+            # A host that is installed again keeps its name, but has another NQN.
+            name = f"{self._prefix}{label}-{hashlib.sha256(nqn.encode()).hexdigest()[:8]}"
+            # Another backend with the same prefix may have added it meanwhile.
+            with ignoring(Code.ALREADY_EXISTS):
+                self._cli.run("nvme", "host", "add", name, *options)
+            return name
+        name = str(host["name"])
+        if not name.startswith(self._prefix):
+            raise XsanError(f"NVMe host {name} has the NQN {nqn}, but its name does not begin with {self._prefix}")
+        if host["has_secret"] or parse_networks(host["networks"]) != networks:
+            if not (host["volumes"] or host["active"] or host["standby"]):
+                self._cli.run("nvme", "host", "add", name, *options, "--replace")
+            elif host["has_secret"]:
+                raise XsanError(f"NVMe host {name} is in use with a secret, which os-brick cannot pass")
+            else:
+                LOG.warning("NVMe host %s is in use, so it keeps the networks %s", name, ", ".join(host["networks"]))
+        return name

@@ -1,0 +1,71 @@
+//! `xsan-cli volume map` and `unmap`: a volume as a block device of this host.
+
+use xsan_client::ControlClient;
+use xsan_client::mapping::{Initiator, MapError};
+use xsan_client::view::json;
+use xsan_client::view::nvme::ExportView;
+use xsan_nodekit::output::note;
+
+use crate::failure::Failure;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Mapping {
+    /// Name of the volume, or VOLUME@SNAPSHOT
+    name: String,
+    /// Name of this host among the NVMe hosts, if the cluster does not know its NQN yet [default: its host name]
+    #[arg(long)]
+    host: Option<String>,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct MapOptions {
+    #[command(flatten)]
+    mapping: Mapping,
+    /// Let this host only read. A snapshot is always read-only
+    #[arg(long)]
+    read_only: bool,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct UnmapOptions {
+    #[command(flatten)]
+    mapping: Mapping,
+    /// Go on if the device cannot be flushed. Its unwritten data is LOST
+    #[arg(long)]
+    force: bool,
+}
+
+fn failure(name: &str, error: MapError) -> Failure {
+    let object = format!("volume {name}");
+    match error {
+        MapError::Cluster(source) => Failure::Cluster { object, source },
+        MapError::Host { code, problem, remedy } => {
+            Failure::Host { code, object, message: problem, remedy: remedy.into() }
+        }
+    }
+}
+
+pub async fn map(client: &ControlClient, options: MapOptions, as_json: bool) -> Result<String, Failure> {
+    let Mapping { name, host } = options.mapping;
+    let initiator = Initiator::of_this_host(host.as_deref());
+    let mapped =
+        initiator.map(client, &name, options.read_only).await.map_err(|error| failure(&name, error))?;
+    for path in &mapped.missing_paths {
+        note(format_args!("note: the path to {path}; repeat the command to add it"));
+    }
+    let (device, export) = (mapped.device.display().to_string(), ExportView::all(&mapped.host).next());
+    Ok(if as_json { json(serde_json::json!({ "device": device, "export": export })) } else { device })
+}
+
+pub async fn unmap(
+    client: &ControlClient,
+    UnmapOptions { mapping: Mapping { name, host }, force }: UnmapOptions,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let unmapped = Initiator::of_this_host(host.as_deref()).unmap(client, &name, force).await;
+    Ok(match (as_json, unmapped.map_err(|error| failure(&name, error))?) {
+        (true, was_mapped) => json(serde_json::json!({ "volume": name, "was_mapped": was_mapped })),
+        (false, true) => format!("volume {name} unmapped"),
+        (false, false) => format!("volume {name} was not mapped on this host"),
+    })
+}
