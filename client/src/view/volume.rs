@@ -15,8 +15,6 @@ pub struct VolumeView<'a> {
     /// They lost their connection with their node, and may come back.
     pub absent_clients: Option<&'a [String]>,
     pub access: &'static str,
-    /// The NVMe hosts that it is exported to.
-    pub nvme_hosts: Option<&'a [String]>,
     pub attached: Option<&'a [String]>,
     pub compression: &'static str,
     pub created_unix_ms: u64,
@@ -34,6 +32,8 @@ pub struct VolumeView<'a> {
     pub min_replicas: Option<u32>,
     pub moving_to: Option<&'a str>,
     pub name: String,
+    /// The NVMe hosts that it is exported to.
+    pub nvme_hosts: Option<&'a [String]>,
     pub owner: Option<String>,
     pub policy: String,
     /// The volume follows no policy, whatever its name is.

@@ -154,14 +154,14 @@ fn a_removed_node_moves_its_replicas_under_load_and_logs_its_removal() {
 
     cluster.cli(&["node", "remove", &name, "--yes"]).unwrap().succeeded().unwrap();
     // No group may lose redundancy during the removal.
-    cluster
+    // A second status could come from a node that does not know of the removal yet.
+    let status = cluster
         .wait_status("the node to leave", RESYNC_DEADLINE, |status| {
             let groups = status.groups.unwrap_or_default();
             assert_eq!((groups.degraded, groups.inactive), (0, 0), "no group may lose redundancy");
             status.nodes.len() == 3
         })
         .unwrap();
-    let status = cluster.status().unwrap();
     assert!(status.nodes.iter().all(|status| status.node.as_ref().is_some_and(|node| node.name != name)));
     let voters = status.nodes.iter().filter(|node| node.node.as_ref().is_some_and(|node| node.voter)).count();
     assert_eq!(voters, 3, "another node votes in its place");

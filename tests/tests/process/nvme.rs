@@ -10,6 +10,7 @@ use xsan_protocol::nvme::{DISCOVERY_NQN, DISCOVERY_PORT};
 use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::proxy::Proxy;
+use xsan_tests::load::nvme::NvmeError;
 use xsan_tests::load::nvme::{Controller, Identity, Queue, command, gateway, ranged, status, status_of};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
@@ -123,7 +124,10 @@ fn a_path_ends_with_its_keep_alives_its_maintenance_and_its_quorum() {
     let size = waiting.admin.call(command(6, id, &[0]), &[], PAGE);
     assert_eq!(status_of(size), Some(status::NOT_READY), "the volume may have grown");
     cluster.start_again(&[0, index]).unwrap();
-    waiting.wait_active().unwrap();
+    // A new leader ends the paths of a node until it has heard from it. A host then connects again.
+    if waiting.wait_active().is_err_and(|error| matches!(error.downcast_ref(), Some(NvmeError::Closed(_)))) {
+        waiting = Controller::active(gateway(&cluster, 3 - index), &host).unwrap();
+    }
     waiting.io.write(id, 0, &[2; PAGE]).and_then(|()| waiting.io.flush(id)).unwrap();
 }
 

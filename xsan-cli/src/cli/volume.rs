@@ -244,7 +244,7 @@ pub enum VolumeCommand {
         This needs qemu-img on this host, from the package qemu-utils. The file appears once it is complete.")]
     Export(image::ExportOptions),
     /// Give this host a volume or snapshot as a block device, by NVMe over TCP, and print the device
-    #[command(after_help = "Example:\n  mkfs.ext4 \"$(xsan-cli volume map vm-1)\"\n\n\
+    #[command(after_help = "Example:\n  xsan-cli volume map vm-1\n\n\
         It needs root. It adds this host to the cluster's NVMe hosts, exports the volume to it, and connects it.\n\
         Repeat the command after a boot.")]
     Map(map::MapOptions),
