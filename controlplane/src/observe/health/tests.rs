@@ -1,5 +1,6 @@
 use std::collections::HashMap;
 
+use xsan_control_core::state::command::{AddNvmeHost, ExportVolume, ReportNvme};
 use xsan_control_core::state::command::{
     Attach, Command, EndLockClaim, EndOpen, EndScrubs, GroupChange, LeaveNode, NewVolume, Open, SetAccess,
     SetMaintenance, SettingsChange,
@@ -575,6 +576,34 @@ fn a_volume_with_a_group_that_was_given_up_is_reported() {
     state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     let found = found(&state, answers(12, &[lost.0]));
     assert!(found.contains(&pairs(&[("DATA_LOST", "volume vm")])[0]), "{found:?}");
+}
+
+#[test]
+fn nvme_hosts_without_enough_paths_and_closed_ports_are_reported() {
+    let mut state = state(3, 3);
+    let host = Some(proto::NvmeHost { name: "web".into(), nqn: "nqn.web".into(), ..Default::default() });
+    state.apply(&Command::AddNvmeHost(AddNvmeHost { host, replaces: false, subsystem: "nqn.s".into() }));
+    let export = ExportVolume { volume: 1, host: "web".into(), read_only: false, uuid: vec![1; 16] };
+    state.apply(&Command::ExportVolume(export));
+    let mut troubled = answers(3, &[]);
+    let data = troubled.get_mut(&NodeId(2)).and_then(|answer| answer.status.data.as_mut()).expect("it runs");
+    (data.nvme_stranded, data.nvme_problem) = (vec![1], "the port is in use".into());
+    let codes = |found: Vec<(String, String)>| {
+        Vec::from_iter(found.into_iter().map(|(code, _)| code).filter(|code| code.starts_with("NVME")))
+    };
+    let mut both = codes(found(&state, troubled));
+    both.sort();
+    assert_eq!(both, ["NVME_NO_PATH", "NVME_PORT_CLOSED"]);
+
+    let revision = state.nvme().hosts[0].revision;
+    for (node, expected) in [(1, &[][..]), (2, &["NVME_ONE_PATH"]), (3, &[])] {
+        let open = (node != 2).then_some(proto::nvme_report::Open { serial: 1, host: 1, revision });
+        let open = Vec::from_iter(open);
+        let report = Some(proto::NvmeReport { port: 4420, last_serial: 1, open, ..Default::default() });
+        let incarnation = state.registered(NodeId(node)).expect("it runs").0;
+        state.apply(&Command::ReportNvme(ReportNvme { node, incarnation, report }));
+        assert_eq!(codes(found(&state, answers(3, &[]))), expected, "node {node}");
+    }
 }
 
 /// A finding that no test provokes might never be reported.
