@@ -4,6 +4,7 @@
 The arguments name the classes to run. The cluster must be new.
 """
 
+import importlib
 import itertools
 import logging
 import os
@@ -11,8 +12,9 @@ import sys
 import tempfile
 import unittest
 import uuid
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
+from unittest import mock
 
 from xsan_cinder.cli import IN_USE, Cli, Code, XsanError, parse_error
 from xsan_cinder.exports import Exports
@@ -151,6 +153,15 @@ class VolumeTests(Case):
         self.refusal(Exports, tenant, "os-", ["storage"])
         self.refusal(Cli("xsan-cli-missing").run, "volume", "list")
 
+    def test_a_migration_may_not_skip_zeroes(self):
+        cinder = mock.MagicMock()
+        cinder.driver.VolumeDriver = object
+        with mock.patch.dict(sys.modules, dict.fromkeys(["cinder", "cinder.common", "cinder.volume", "oslo_config"], cinder)):
+            driver = importlib.import_module("xsan_cinder.driver").Driver
+        backend = mock.Mock(_volumes=self.volumes)
+        driver._update_volume_stats(backend)
+        self.assertIs(backend._stats["sparse_copy_volume"], False)
+
     def test_an_error_may_follow_notes(self):
         error = '{\n  "error": {"number": 6, "name": "Busy", "message": "m", "remedy": "r"}\n}\n'
         self.assertEqual([parse_error(1, text).number for text in (error, f"note: {{\n{error}", "usage")], [6, 6, None])
@@ -225,21 +236,77 @@ class ExportTests(Case):
         self.volumes.extend("a", 2 * MIB)
         self.assertEqual(self.hosts(), ["source", "target"])
         for _ in range(2):
-            self.exports.detach(self.volume, source, [source, target])
+            self.exports.detach(self.volume, source, lambda: [source, target])
         self.exports.detach(self.volume, self.connector("unknown"))
         self.assertEqual(self.hosts(), ["target"])
         self.volumes.delete("a")
         self.exports.detach(self.volume, target)
         self.assertEqual(self.names(), [])
 
+    def test_a_host_keeps_its_uuid_until_it_detaches(self):
+        def uuid_on(host):
+            return self.exports.attach(self.volume, host)["vol_uuid"]
+
+        source, target = self.connector("source"), self.connector("target")
+        first = uuid_on(source)
+        # A migration that is rolled back.
+        uuid_on(target)
+        self.exports.detach(self.volume, target, lambda: [source, target])
+        self.assertEqual(uuid_on(source), first)
+        # One that succeeds, and one back.
+        second = uuid_on(target)
+        self.exports.detach(self.volume, source, lambda: [source, target])
+        self.assertNotEqual(uuid_on(source), first)
+        self.assertEqual(uuid_on(target), second)
+
+    def test_a_detach_waits_for_an_attach_that_is_not_recorded_yet(self):
+        old, new = self.connector("one", mountpoint="/dev/vdb"), self.connector("one", mountpoint="/dev/vdc")
+        for connector in (old, new):
+            self.exports.attach(self.volume, connector, is_multiattach=True)
+        self.exports.detach(self.volume, old, mock.Mock(side_effect=[[old, None], [old, new]]))
+        self.assertEqual(self.hosts(), ["one"])
+        # An evacuation reserves its attachment first. That must not keep the export of the dead host.
+        self.exports.detach(self.volume, new, lambda: [new, None])
+        self.assertEqual(self.hosts(), [])
+
+    def test_an_attach_during_a_detach_keeps_its_export(self):
+        connector, attaches = self.connector("one"), []
+
+        def attachments():
+            attaches.append(pool.submit(self.exports.attach, self.volume, connector))
+            self.assertFalse(wait(attaches, timeout=1).done)
+            return [connector]
+
+        self.exports.attach(self.volume, connector)
+        with ThreadPoolExecutor() as pool:
+            self.exports.detach(self.volume, connector, attachments)
+        self.assertEqual(self.hosts(), ["one"])
+        self.assertEqual(attaches[0].result(), self.exports.attach(self.volume, connector))
+
+    def test_a_change_that_is_confirmed_late_is_repeated(self):
+        late = {"export", "unexport"}
+
+        class LateCli(Cli):
+            def run(self, *words):
+                result = super().run(*words)
+                if words[1] in late:
+                    late.remove(words[1])
+                    raise XsanError("late", Code.TIMEOUT)
+                return result
+
+        _, exports = self.backend(LateCli(credentials=TENANT))
+        exports.attach(self.volume, self.connector("one"))
+        exports.detach(self.volume, self.connector("one"))
+        self.assertEqual((late, self.hosts()), (set(), []))
+
     def test_an_export_ends_with_the_last_attachment_of_its_host(self):
         instance, cinder = self.connector("one", mountpoint="/dev/vdb"), self.connector("one")
         self.exports.attach(self.volume, instance, is_multiattach=True)
         self.assertEqual(self.info("a")["access"], "shared")
-        self.exports.detach(self.volume, instance, [instance, instance])
-        self.exports.detach(self.volume, cinder, [instance])
+        self.exports.detach(self.volume, instance, lambda: [instance, instance])
+        self.exports.detach(self.volume, cinder, lambda: [instance])
         self.assertEqual(self.hosts(), ["one"])
-        self.exports.detach(self.volume, instance, [instance])
+        self.exports.detach(self.volume, instance, lambda: [instance])
         self.assertEqual(self.hosts(), [])
 
     def test_a_forced_detach_ends_only_the_exports_of_the_driver(self):
@@ -249,7 +316,7 @@ class ExportTests(Case):
         foreign = self.connector("backup")
         ADMIN.run("nvme", "host", "add", self.prefix + "backup", "--nqn", foreign["nqn"])
         ADMIN.run("nvme", "export", self.volume, "--host", self.prefix + "backup")
-        self.exports.detach(self.volume, None, connectors)
+        self.exports.detach(self.volume, None, lambda: connectors)
         self.exports.detach(self.volume, foreign)
         self.assertEqual(self.info("a")["nvme_hosts"], [self.prefix + "backup"])
         self.assertIn(self.refusal(self.volumes.delete, "a").number, IN_USE)

@@ -25,6 +25,7 @@ class Code(enum.IntEnum):
 
     NOT_FOUND = 3
     ALREADY_EXISTS = 4
+    TIMEOUT = 5
     BUSY = 6
     DENIED = 131
     VOLUME_NOT_FOUND = 304

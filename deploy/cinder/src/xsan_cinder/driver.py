@@ -103,8 +103,8 @@ class Driver(driver.VolumeDriver):  # type: ignore[misc]
             "thick_provisioning_support": False,
             "multiattach": True,
             "online_extend_support": True,
-            # A new volume reads as zeroes, so a migration may skip them.
-            "sparse_copy_volume": True,
+            # Cinder would also skip zeroes when it copies into an encrypted volume, where unwritten parts read as noise.
+            "sparse_copy_volume": False,
             # All volumes are in one subsystem. Nova then attaches and detaches them one at a time on each host.
             "shared_targets": True,
         }
@@ -162,9 +162,11 @@ class Driver(driver.VolumeDriver):  # type: ignore[misc]
     @translated()
     def terminate_connection(self, volume: Any, connector: Connector | None, **kwargs: Any) -> None:
         # The list in `volume` is as old as the request.
-        attachments = objects.VolumeAttachmentList.get_all_by_volume_id(cinder_context.get_admin_context(), volume.id)
-        attached = [one.connector for one in attachments if one.connector]
-        self._exports.detach(self._volumes.name(volume.name_id), connector, attached)
+        def attachments() -> list[Connector | None]:
+            found = objects.VolumeAttachmentList.get_all_by_volume_id(cinder_context.get_admin_context(), volume.id)
+            return [one.connector for one in found]
+
+        self._exports.detach(self._volumes.name(volume.name_id), connector, attachments)
 
     # The cluster keeps its exports, and each belongs to one host. So these three have nothing to do.
 

@@ -4,7 +4,7 @@ A connector is the description of a host that os-brick makes. Its NQN identifies
 
 Invariants
 - A host that has an export or a connection is never replaced, because that ends the connections of all its volumes.
-- An export stays while any attachment on its host needs it.
+- An export stays while any attachment on its host needs it. A later export has another UUID, which Nova would not learn.
 - The hosts and exports of other prefixes are never changed.
 """
 
@@ -13,7 +13,8 @@ import ipaddress
 import logging
 import re
 import threading
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from .cli import MISSING, Cli, Code, XsanError, ignoring
@@ -21,6 +22,33 @@ from .cli import MISSING, Cli, Code, XsanError, ignoring
 LOG = logging.getLogger(__name__)
 
 Connector = Mapping[str, Any]
+# Reads the connector of each attachment of a volume. An attachment that is only reserved has None.
+Attachments = Callable[[], Sequence[Connector | None]]
+
+# Cinder records the connector of an attachment only after the driver has returned. This is the time that it gets for that.
+RECORD_SECONDS_MAX = 5
+RECORD_PAUSE_SECONDS = 0.1
+GATE_COUNT = 1024
+
+
+class Gate:
+    """Orders the attaches and detaches of one volume on one host. Pairs that share a gate only delay each other."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self._recorded_by = 0.0
+
+    def note_attach(self) -> None:
+        self._recorded_by = time.monotonic() + RECORD_SECONDS_MAX
+
+    def connectors(self, attachments: Attachments) -> list[Connector]:
+        """Waits while an attachment without a connector may belong to a recent attach."""
+        while True:
+            is_late = time.monotonic() >= self._recorded_by
+            found = attachments()
+            if is_late or all(found):
+                return [one for one in found if one]
+            time.sleep(RECORD_PAUSE_SECONDS)
 
 
 def is_shared(connector: Connector, attached: Sequence[Connector]) -> bool:
@@ -51,6 +79,7 @@ class Exports:
         self._prefix = f"{prefix}host-"
         self._networks = parse_networks(networks)
         self._locks: dict[str, threading.Lock] = {}
+        self._gates = [Gate() for _ in range(GATE_COUNT)]
 
     def attach(self, name: str, connector: Connector, is_multiattach: bool = False) -> dict[str, Any]:
         """Exports a volume, and returns the connection properties for the `nvmeof` connector of os-brick."""
@@ -63,9 +92,11 @@ class Exports:
         access = "shared" if is_multiattach else "any"
         if self._cli.run("volume", "info", name)["access"] != access:
             self._cli.run("volume", "set", name, "--access", access)
-        # Another attach could replace the host between these steps.
-        with self._locks.setdefault(nqn, threading.Lock()):
-            export = self._cli.run("nvme", "export", name, "--host", self._prepare_host(connector))
+        gate = self._gate(name, connector)
+        # Without the second lock, another attach could replace the host before it has the export.
+        with gate.lock, self._locks.setdefault(nqn, threading.Lock()):
+            export = self._change("export", name, "--host", self._prepare_host(connector))
+            gate.note_attach()
         if not export["portals"]:
             raise XsanError("no node serves NVMe; xsan-cli health shows why")
         return {
@@ -77,11 +108,15 @@ class Exports:
             "discard": True,
         }
 
-    def detach(self, name: str, connector: Connector | None, attached: Sequence[Connector] = ()) -> None:
+    def detach(self, name: str, connector: Connector | None, attachments: Attachments = tuple) -> None:
         """Ends the export to a host, unless it is shared. Without a connector, it ends all exports."""
         if connector is None:
             self.detach_all(name)
-        elif not is_shared(connector, attached):
+            return
+        gate = self._gate(name, connector)
+        with gate.lock:
+            if is_shared(connector, gate.connectors(attachments)):
+                return
             host = self._find_host(connector.get("nqn"))
             # Even if the export is not listed: an earlier call may have ended before the host was fenced.
             if host is not None and host["name"].startswith(self._prefix):
@@ -93,9 +128,18 @@ class Exports:
                 if host.startswith(self._prefix):
                     self._unexport(name, host)
 
+    def _gate(self, name: str, connector: Connector) -> Gate:
+        return self._gates[hash((name, connector.get("nqn"))) % GATE_COUNT]
+
     def _unexport(self, name: str, host: str) -> None:
         with ignoring(*MISSING):
-            self._cli.run("nvme", "unexport", name, "--host", host, "--yes")
+            self._change("unexport", name, "--host", host, "--yes")
+
+    def _change(self, *words: str) -> Any:
+        """Tries twice. The change holds even if a node confirms it too late, but after an error Nova assumes the old state."""
+        with ignoring(Code.TIMEOUT):
+            return self._cli.run("nvme", *words)
+        return self._cli.run("nvme", *words)
 
     def _find_host(self, nqn: str | None) -> Any:
         return next((host for host in self._cli.run("nvme", "host", "list") if host["nqn"] == nqn), None)
