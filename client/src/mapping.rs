@@ -64,13 +64,13 @@ fn line(path: impl AsRef<Path>) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-fn entries(directory: &str) -> impl Iterator<Item = PathBuf> {
+fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// This host, as the kernel presents it to targets.
 pub struct Initiator {
-    /// The name that it gets if the cluster does not know it yet.
+    /// Its name in the cluster.
     name: String,
     nqn: String,
     id: String,
@@ -111,6 +111,13 @@ impl Initiator {
             Some(known) => known.host.unwrap_or_default().name,
             None => self.add(client, can_authenticate).await?,
         };
+        if name != self.name {
+            // A tenant can add a host with any NQN, and knows the secret of that host.
+            return Err(unusable(
+                format!("the cluster has the NQN of this host, {}, under the name {name}", self.name),
+                "if you trust those who manage that NVMe host, confirm its name with --host; else delete it with xsan-cli nvme host delete",
+            ));
+        }
         let status = client.get_nvme_host(&name, true).await?;
         let host = status.host.clone().unwrap_or_default();
         if !host.secret.is_empty() && !can_authenticate {
@@ -158,9 +165,16 @@ impl Initiator {
             && let Some(_no_map) = lock(File::lock).await
             && is_unused().await?
         {
-            for controller in self.controllers(&status.subsystem) {
-                // The next call removes a controller that stays.
-                _ = blocking(move || fs::write(controller.join("delete_controller"), "1")).await;
+            // A tenant does not see the exports of others.
+            let controllers = self.controllers(&status.subsystem);
+            let is_other = |uuid: String| export.is_none_or(|ended| ended.uuid != uuid);
+            let uuid_of = |namespace: PathBuf| line(namespace.join("uuid"));
+            let has_others = controllers.iter().cloned().flat_map(entries).filter_map(uuid_of).any(is_other);
+            if !has_others {
+                for controller in controllers {
+                    // The next call removes a controller that stays.
+                    _ = blocking(move || fs::write(controller.join("delete_controller"), "1")).await;
+                }
             }
         }
         Ok(export.is_some())
@@ -188,9 +202,11 @@ impl Initiator {
             request.has_no_secret = true;
         }
         match client.add_nvme_host(request).await {
-            // Another program on this host was faster.
-            Err(error) if error.code() == Code::AlreadyExists && self.find(client).await?.is_some() => {}
             Err(error) if error.code() == Code::AlreadyExists => {
+                // Another program on this host may have been faster.
+                if let Some(known) = self.find(client).await? {
+                    return Ok(known.host.unwrap_or_default().name);
+                }
                 let problem = format!(
                     "the cluster has an NVMe host {} with another NQN than this host's, {}",
                     self.name, self.nqn

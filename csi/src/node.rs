@@ -96,7 +96,7 @@ impl node_server::Node for Node {
         let request = request.into_inner();
         let staging = mount_point(&request.path, "the staging path")?;
         let id = VolumeId::of_request(&request.volume_id)?;
-        self.change("NodeUnstageVolume", id, move |host, id| host.release(id, &staging)).await
+        self.change("NodeUnstageVolume", id, move |host, id| host.unstage(id, &staging)).await
     }
 
     async fn node_publish_volume(&self, request: Request<proto::PublishRequest>) -> Reply<Empty> {

@@ -48,6 +48,14 @@ impl NvmeNamespace {
         self.exports.iter().find(|export| export.host == host)
     }
 
+    /// The UUID that the host of an export sees. Linux refuses a second number with the UUID of an earlier one.
+    pub fn uuid_of(&self, export: &NvmeExport) -> [u8; UUID_BYTES] {
+        let mut uuid = [0; UUID_BYTES];
+        uuid.iter_mut().zip(&self.uuid).for_each(|(to, from)| *to = *from);
+        uuid[UUID_BYTES - 4..].copy_from_slice(&export.number.to_be_bytes());
+        uuid
+    }
+
     pub fn registrant(&self, host: u32) -> Option<&NvmeRegistrant> {
         self.registrants.iter().find(|registrant| registrant.host == host)
     }
@@ -79,6 +87,11 @@ impl NvmeNamespace {
 impl NvmeExport {
     pub const fn has_path(&self) -> bool {
         self.serial != 0
+    }
+
+    pub fn without_path(&self) -> Self {
+        let Self { host, read_only, is_used, lost_in, number, was_writable, .. } = *self;
+        Self { host, read_only, is_used, lost_in, number, was_writable, ..Self::default() }
     }
 
     /// The token of its path, once no earlier path can write any more.

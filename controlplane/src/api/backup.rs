@@ -23,6 +23,7 @@ pub async fn make(context: &Context, follows: Option<bool>) -> Result<BackUpStat
     let state = fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))?;
     let mut saved = (*state).clone();
     saved.doubt_moving_data();
+    saved.renumber_exports();
     let (mut image, mut backup) = (saved.image(), StateBackup::default());
     image.head.iter_mut().for_each(|head| head.map_version += VERSIONS_SKIPPED);
     image.nodes.iter_mut().for_each(|node| node.instance = random::number());

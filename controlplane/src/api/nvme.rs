@@ -111,12 +111,13 @@ fn status(state: &ClusterState, host: &NvmeHost, by: &Admission, own: Option<IpA
     let export = |id: &u32| {
         let volume = state.map().volumes.get(&VolumeId(*id))?;
         let namespace = volume.nvme.as_ref()?;
+        let export = namespace.export(host.id)?;
         Some(NvmeExportStatus {
             volume: volume.name.clone(),
-            namespace: namespace.number,
-            uuid: nvme::uuid_text(&namespace.uuid),
+            namespace: export.number,
+            uuid: nvme::uuid_text(&namespace.uuid_of(export)),
             size_bytes: volume.size_bytes,
-            read_only: namespace.export(host.id)?.read_only,
+            read_only: export.read_only,
             reservation: nvme::reservation_name(namespace.reservation).unwrap_or_default().to_owned(),
             holds_reservation: namespace.is_held_by(host.id),
             is_registered: namespace.registrant(host.id).is_some(),
@@ -195,8 +196,8 @@ pub async fn export(
     let late = || ApiError::ExportLate { name: request.volume.clone() };
     let state = wait(context, KNOWN_WAIT, |state| !is_fencing(state, id)).await.ok_or_else(late)?;
     let mut status = without_secrets(&state, state.nvme_host(&request.host).map_err(refused)?, by);
-    let number = state.map().volumes.get(&id).and_then(|volume| Some(volume.nvme.as_ref()?.number));
-    status.exports.retain(|export| Some(export.namespace) == number);
+    let name = state.map().volumes.get(&id).map(|volume| &volume.name);
+    status.exports.retain(|export| Some(&export.volume) == name);
     if status.exports.is_empty() { Err(late()) } else { Ok(status) }
 }
 

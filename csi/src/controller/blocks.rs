@@ -163,6 +163,10 @@ impl Controller {
             let _alone = self.lineages.lock().await;
             match once_closed(|| self.client.delete_volume(name)).await {
                 Err(error) if error.code() == Code::HasSnapshots => {
+                    for status in if_found(self.client.list_snapshots(Some(name)).await)?.unwrap_or_default()
+                    {
+                        self.end_absent_exports(&status.snapshot.unwrap_or_default().name).await?;
+                    }
                     if_found(self.client.rename_volume(name, &deleted_name(name)).await)?;
                 }
                 result => return if_found(result).map(drop),
@@ -173,10 +177,19 @@ impl Controller {
     }
 
     pub(super) async fn delete_block_snapshot(&self, name: &str) -> Result<()> {
+        self.end_absent_exports(name).await?;
         match once_closed(|| self.client.delete_snapshot(name)).await {
             Err(error) if error.code() == Code::NotFound => Ok(()),
             result => if_found(result).map(drop),
         }
+    }
+
+    /// A dead host may have staged a snapshot.
+    async fn end_absent_exports(&self, snapshot: &str) -> Result<()> {
+        if if_found(self.client.get_volume(snapshot).await)?.is_some_and(|one| !one.nvme_hosts.is_empty()) {
+            crate::exports::end_absent(&self.client, snapshot, None).await?;
+        }
+        Ok(())
     }
 
     /// Closes a volume at dead hosts, and refuses it if a live one has staged it. Returns whether it exists.

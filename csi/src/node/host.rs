@@ -205,7 +205,7 @@ impl Host {
         };
         let result = if capability.is_nvme {
             let volume = self.exported(id.name());
-            volume.attach(&self.links, capability).and_then(|device| mount(device, &volume))
+            volume.attach(&self.links, staging, capability).and_then(|device| mount(device, &volume))
         } else {
             let (file, path) = (self.open_locked(id.name(), capability)?, self.pools.join(id.name()));
             Device::attach(&self.links, id.name(), &file, None)
@@ -255,15 +255,7 @@ impl Host {
         Ok(file)
     }
 
-    /// Unstages a volume. A boot has removed its link, but not its export.
-    pub fn release(&self, id: &VolumeId, staging: &Path) -> Result<()> {
-        if matches!(id, VolumeId::Block(_)) && self.device(id.name())?.is_none() {
-            self.exported(id.name()).end_forgotten();
-        }
-        self.unstage(id, staging)
-    }
-
-    fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {
+    pub fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {
         if let VolumeId::Files(_) = id {
             // The mounts of pods keep their own process, so they do not mind.
             return self.mounted(id, staging)?.map_or(Ok(()), |_| unmount_everywhere(staging));
@@ -279,7 +271,8 @@ impl Host {
                 self.exported(id.name()).end()?;
             }
             device.detach()
-        })
+        })?;
+        kernel::mount_at(staging)?.map_or_else(|| self.exported(id.name()).end_marked(staging), |_| Ok(()))
     }
 
     pub fn publish(

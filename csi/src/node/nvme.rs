@@ -3,25 +3,24 @@
 //! A writer first gets its own export and connects. Then it looks for other hosts.
 //! So of two hosts that stage a volume at once, at least one sees the other as connected, and gives way.
 
+use std::fs::File;
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::runtime::Handle;
 use xsan_client::ControlClient;
 use xsan_client::OpenVolume;
 use xsan_client::mapping::Initiator;
 use xsan_client::view::nvme::HostView;
-use xsan_protocol::error::Code;
 use xsan_protocol::proto::FileOwner;
 
-use super::device::Device;
+use super::device::{Device, remove_file};
 use super::format::Origin;
-use crate::error::{Error, Result};
+use crate::error::{At, Error, Result};
 use crate::exports;
 use crate::request::Capability;
 
-/// Most volumes are no NVMe devices, so the look for a forgotten export must not delay their unstaging for long.
-const FORGOTTEN_WAIT: Duration = Duration::from_secs(3);
+/// A file in the staging directory, below the mount. It outlasts a boot, as the export does.
+const MARK: &str = "exported-by-nvme";
 /// The owner of a file that was never given one.
 const FIRST_OWNER: FileOwner = FileOwner { uid: 0, gid: 0, mode: 0o600 };
 
@@ -41,7 +40,9 @@ impl Volume<'_> {
         Initiator::of_this_host(Some(self.host))
     }
 
-    pub fn attach(&self, links: &Path, capability: &Capability) -> Result<Device> {
+    pub fn attach(&self, links: &Path, staging: &Path, capability: &Capability) -> Result<Device> {
+        std::fs::create_dir_all(staging).at(staging)?;
+        File::create(staging.join(MARK)).and_then(|_| File::open(staging)?.sync_all()).at(staging)?;
         run(async {
             let mapped = self.initiator().map(self.client, self.name, capability.is_read_only).await?;
             mapped
@@ -50,12 +51,13 @@ impl Volume<'_> {
                 .for_each(|path| tracing::warn!("{} lacks the path to {path}", self.name));
             let uuid = mapped.host.exports.first().map_or("", |export| &export.uuid);
             let device = Device::adopt(links, self.name, uuid, mapped.device.clone())?;
-            if capability.is_read_only || capability.is_shared {
+            if capability.is_read_only {
                 return Ok(device);
             }
             let others =
                 exports::end_absent(self.client, self.name, Some(HostView::of(&mapped.host).name)).await?;
-            if others.is_empty() {
+            // KubeVirt shares a disk only to migrate. So a shared writer fences the absent hosts too.
+            if others.is_empty() || capability.is_shared {
                 return Ok(device);
             }
             Err(Error::InUse { id: self.name.to_owned(), nodes: others.join(", ") })
@@ -67,24 +69,10 @@ impl Volume<'_> {
         run(async { Ok(self.initiator().unmap(self.client, self.name, true).await.map(drop)?) })
     }
 
-    /// Ends an export that this host may have from before its boot.
-    pub fn end_forgotten(&self) {
-        let found = Handle::current().block_on(async {
-            tokio::time::timeout(FORGOTTEN_WAIT, self.initiator().find(self.client)).await
-        });
-        let result = match found {
-            Ok(Ok(Some(host))) if HostView::of(&host).volumes.contains(&self.name) => self.end(),
-            Ok(Err(error)) if error.code() != Code::UpgradeUnfinished => Err(error.into()),
-            Err(_) => Err(Error::InProgress("the list of NVMe hosts".to_owned())),
-            Ok(_) => Ok(()),
-        };
-        if let Err(error) = result {
-            tracing::warn!(
-                code = error.code().number(),
-                "{} may still be exported to this host: {error}",
-                self.name
-            );
-        }
+    /// Ends the export of a stage that has no device any more, as after a boot. Nothing is mounted at `staging`.
+    pub fn end_marked(&self, staging: &Path) -> Result<()> {
+        let mark = staging.join(MARK);
+        if mark.exists() { self.end().and_then(|()| remove_file(&mark)) } else { Ok(()) }
     }
 
     /// The id of the volume, and the owner of its file.

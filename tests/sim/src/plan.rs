@@ -249,8 +249,10 @@ impl Plan {
                 |plan: &Self| !plan.one_gateway && !plan.is_short_of_space() && plan.weights.snapshot == 0;
             let mut plan =
                 std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
-            (plan.opens, plan.has_home, plan.weights.reopen, plan.weights.late_maps) =
-                (true, false, 300, 100);
+            (plan.opens, plan.has_home, plan.weights.reopen) = (true, false, 40 + random.below(80));
+            // Only a reader with a replica on its own host can overtake a late write.
+            (plan.readers, plan.blocks) = (plan.nodes, 1 + random.below(2) as u32);
+            (plan.parts, plan.think_ns) = (plan.parts.min(3), plan.think_ns.max(4 * MS));
             return plan;
         }
         if !GROWING_SEEDS.contains(&seed) {

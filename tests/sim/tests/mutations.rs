@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, Plan, run};
+use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, PATH_SEEDS, Plan, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
 const SEEDS_MAX: u64 = 300;
@@ -19,8 +19,10 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let first =
-            [LASTING_SEEDS.start, COLD_SEEDS.start].into_iter().find(|first| *first <= known).unwrap_or(1);
+        let first = [PATH_SEEDS.start, LASTING_SEEDS.start, COLD_SEEDS.start]
+            .into_iter()
+            .find(|first| *first <= known)
+            .unwrap_or(1);
         let others = (first..first + SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
         let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
@@ -76,6 +78,11 @@ fn finds_bugs_in_local_reads() {
 #[test]
 fn finds_a_fenced_writer() {
     assert_found_among(&[Mutation::FencedWriterKept], 1160, |plan| plan.weights.reopen >= 100);
+}
+
+#[test]
+fn finds_a_late_write_of_an_earlier_path() {
+    assert_found(&[Mutation::PathUnconfirmed], 6_000_000);
 }
 
 #[test]

@@ -176,6 +176,31 @@ fn a_host_sees_only_its_exports_and_they_protect_their_volumes() {
 }
 
 #[test]
+fn the_queued_writes_of_a_host_fail_when_it_gets_the_volume_again() {
+    let (cluster, host, mut old) = start(NodeOptions::small());
+    let other = Identity::add(&cluster, "db").unwrap();
+    let kept = other.export(&cluster, "vm").unwrap();
+    let mut successor = Controller::active(gateway(&cluster, 1), &other).unwrap();
+    let mut fenced = Controller::active(gateway(&cluster, 0), &host).unwrap();
+    let uuid = |controller: &mut Controller, id| {
+        controller.admin.call(command(6, id, &[0]), &[], PAGE).unwrap().1[104..120].to_vec()
+    };
+    assert_eq!(uuid(&mut fenced, old), uuid(&mut successor, kept));
+    for (fence, byte) in [("nvme unexport vm --host web", 2), ("nvme export vm --host web --read-only", 3)] {
+        fenced.io.write(old, 0, &[1; PAGE]).unwrap();
+        let old_uuid = uuid(&mut fenced, old);
+        cluster.run(fence).unwrap();
+        successor.io.write(kept, 0, &[byte; PAGE]).unwrap();
+        let new = host.export(&cluster, "vm").unwrap();
+        wait_until("the new namespace", || fenced.namespaces().unwrap() == [new]);
+        assert_eq!(status_of(fenced.io.write(old, 0, &[1; PAGE])), Some(status::INVALID_NAMESPACE));
+        assert_ne!(uuid(&mut fenced, new), old_uuid);
+        assert!(fenced.io.read(new, 0, PAGE).unwrap() == [byte; PAGE]);
+        old = new;
+    }
+}
+
+#[test]
 fn the_queued_writes_of_a_host_do_not_reach_another_content() {
     let (cluster, host, old) = start(NodeOptions::small());
     cluster.run("snapshot create vm@monday").unwrap();

@@ -38,7 +38,7 @@ pub enum NvmeCommand {
     },
     /// Take a volume from a host. No write of that host lands after the command has returned
     #[command(after_help = "Example:\n  xsan-cli nvme unexport vm-1 --host web-7\n\n\
-        Unmount the device on the host first: it disappears at once.")]
+        Unmount the device on the host first: it disappears at once. A later export has another UUID.")]
     Unexport {
         /// Name of the volume, or VOLUME@SNAPSHOT
         volume: String,

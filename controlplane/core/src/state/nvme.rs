@@ -2,7 +2,10 @@
 //!
 //! `paths` decides which controller of a host serves, and `reservations` which hosts may use a volume.
 //!
-//! Invariant: an exported volume is not deleted, renamed, shrunk or overwritten, whether its host is connected or not.
+//! Invariants
+//! - An exported volume is not deleted, renamed, shrunk or overwritten, whether its host is connected or not.
+//! - A host that has lost the right to write never gets it back under the same namespace number. It may have missed the
+//!   loss, and still have writes queued. Those fail, and the volume appears there as a new device.
 
 mod invariants;
 mod paths;
@@ -18,13 +21,15 @@ use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::{DeleteNvmeHostRequest, HoldMode, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
 
 use super::attach::is_owned_by_other;
-use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, UnexportVolume};
+use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, TakeOver, UnexportVolume};
 use super::error::StateError;
 use super::{ClusterState, Touched, check_name};
 
 const HOST: &str = "NVMe host";
 /// Higher numbers are reserved.
 const NAMESPACE_MAX: u32 = u32::MAX - 2;
+/// Left out in a saved state, for later exports. Linux counts through all lower numbers at each scan.
+const NUMBERS_SKIPPED: u32 = 1 << 16;
 
 impl ClusterState {
     pub const fn nvme(&self) -> &Arc<NvmeTable> {
@@ -93,16 +98,6 @@ impl ClusterState {
         let is_taken =
             volume.access == Access::Exclusive && self.hosts_of(volume).any(|host| host.owner() != owner);
         if is_taken { self.check_not_exported(volume) } else { Ok(()) }
-    }
-
-    /// Called before a volume gets another content. Its next export has another number and UUID.
-    ///
-    /// A host that has missed the unexport then drops the device, and the writes that it has queued fail.
-    pub(super) fn forget_namespace(&mut self, id: VolumeId, touched: &mut Touched) {
-        if self.map.volumes.get(&id).is_some_and(|volume| volume.nvme.is_some()) {
-            self.map.volumes[&id].nvme = None;
-            touched.volumes.insert(id);
-        }
     }
 
     pub(super) fn add_nvme_host(
@@ -186,36 +181,61 @@ impl ClusterState {
         }
         self.check_may_export(volume, &host, read_only)?;
         if let Some(old) = old {
+            let number = if old.was_writable { self.new_number(touched)? } else { old.number };
             // It gets a new path, so that no write lands behind the change.
-            let kept = NvmeExport {
-                host: old.host,
-                read_only,
-                is_used: old.is_used,
-                lost_in: old.lost_in,
-                ..NvmeExport::default()
-            };
-            *self.change_export(id, host.id, touched) = kept;
+            let changed = NvmeExport { read_only, number, was_writable: read_only, ..old.without_path() };
+            *self.change_export(id, host.id, touched) = changed;
             return Ok(Reply::Done);
         }
         self.check_room_for_export(volume, &host)?;
         if new.uuid.len() != UUID_BYTES {
             return Err(CommandError::Field { field: "uuid" }.into());
         }
-        if volume.snapshot_of.is_none() && volume.attached_nodes.len() > volume.path_tokens().count().min(1) {
+        let has_others = volume.attached_nodes.len() > volume.path_tokens().count().min(1);
+        let needs_fence = volume.snapshot_of.is_none() && has_others;
+        let number = match volume.nvme.as_ref().map_or(0, |namespace| namespace.number) {
+            0 => self.new_number(touched)?,
+            shared => shared,
+        };
+        if needs_fence {
             // The leader fences the clients of dead nodes before the first path, as before any other open.
             self.delay_opens(id, &host.owner());
         }
-        if self.map.volumes[&id].nvme.is_none() {
-            let table = self.change_nvme(touched);
-            table.last_namespace += 1;
-            let (number, uuid) = (table.last_namespace, new.uuid.clone());
-            self.map.volumes[&id].nvme = Some(Box::new(NvmeNamespace { number, uuid, ..Default::default() }));
-        }
-        let export = NvmeExport { host: host.id, read_only, ..NvmeExport::default() };
+        let first = || Box::new(NvmeNamespace { uuid: new.uuid.clone(), ..Default::default() });
+        self.map.volumes[&id].nvme.get_or_insert_with(first).number = number;
+        let export = NvmeExport { host: host.id, read_only, number, ..NvmeExport::default() };
         self.change_namespace(id, touched).exports.push(export);
         let volumes = &mut self.change_host(host.id, touched).volumes;
         volumes.insert(volumes.partition_point(|other| *other < id.0), id.0);
         Ok(Reply::Done)
+    }
+
+    fn new_number(&mut self, touched: &mut Touched) -> Result<u32, StateError> {
+        if self.nvme.last_namespace >= NAMESPACE_MAX {
+            return Err(StateError::IdsUsedUp { what: "namespace" });
+        }
+        let table = self.change_nvme(touched);
+        table.last_namespace += 1;
+        Ok(table.last_namespace)
+    }
+
+    /// Gives the exports of a saved state new numbers. A host may lose an export before that state is restored.
+    pub fn renumber_exports(&mut self) {
+        let exported = self.map.volumes.values().filter(|volume| volume.nvme.is_some());
+        let (exported, touched) = (Vec::from_iter(exported.map(|volume| volume.id)), &mut Touched::default());
+        if self.nvme.version == 0 {
+            return;
+        }
+        let table = Arc::make_mut(&mut self.nvme);
+        let mut number =
+            table.last_namespace.saturating_add(NUMBERS_SKIPPED).min(NAMESPACE_MAX - EXPORTS_MAX as u32);
+        table.last_namespace = table.last_namespace.max(number + exported.len() as u32);
+        for id in exported {
+            let namespace = self.change_namespace(id, touched);
+            number += 1;
+            namespace.number = number;
+            namespace.exports.iter_mut().for_each(|export| export.number = number);
+        }
     }
 
     fn check_may_export(&self, volume: &Volume, host: &NvmeHost, read_only: bool) -> Result<(), StateError> {
@@ -245,8 +265,6 @@ impl ClusterState {
             full(HOST, &host.name, HOST_EXPORTS_MAX)
         } else if self.nvme.hosts.iter().map(|host| host.volumes.len()).sum::<usize>() >= EXPORTS_MAX {
             Err(StateError::CatalogFull { what: "exports", max: EXPORTS_MAX })
-        } else if self.nvme.last_namespace >= NAMESPACE_MAX {
-            Err(StateError::IdsUsedUp { what: "namespace" })
         } else {
             Ok(())
         }
@@ -259,8 +277,14 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let (id, host) = (VolumeId(end.volume), self.nvme_host(&end.host)?);
-        if host.volumes.contains(&id.0) {
-            self.remove_export(id, host.id, touched);
+        if !host.volumes.contains(&id.0) {
+            return Ok(Reply::Done);
+        }
+        // The host may have died with its gateway. An exclusive volume would then stay its own.
+        let volume = &self.map.volumes[&id];
+        let (host, is_owner) = (host.id, volume.access == Access::Exclusive && volume.owner == host.owner());
+        if !is_owner || self.take_over(&TakeOver { volume: id.0, owner: String::new() }, touched).is_err() {
+            self.remove_export(id, host, touched);
             self.delay_opens(id, &self.map.volumes[&id].owner.clone());
         }
         Ok(Reply::Done)
@@ -271,6 +295,10 @@ impl ClusterState {
         let namespace = self.change_namespace(id, touched);
         namespace.exports.retain(|export| export.host != host);
         reservations::unregister(namespace, |registrant| registrant.host == host);
+        namespace.number = 0;
+        if namespace.exports.is_empty() {
+            self.map.volumes[&id].nvme = None;
+        }
     }
 }
 

@@ -445,8 +445,7 @@ impl ClusterState {
         // With another handle, late writes of earlier clients are refused.
         present.handle = VolumeHandle::from_counter(top);
         (present.top, present.size_bytes) = (top, size_bytes);
-        // See `forget_namespace`.
-        (present.erasing_since, present.nvme) = (None, None);
+        present.erasing_since = None;
         let reply = Reply::Volume(Box::new(present.clone()));
         // A guest on a host that was cut off must not continue with other content.
         self.locks.clear(volume);

@@ -129,7 +129,6 @@ impl ClusterState {
         }
         self.check_no_absent_client(volume)?;
         self.check_not_owned(volume)?;
-        self.forget_namespace(volume.id, touched);
         Ok(None)
     }
 

@@ -311,9 +311,7 @@ impl ClusterState {
         if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
             self.check_not_held(volume, shrinker.unwrap_or_default())?;
             self.check_no_absent_client(volume)?;
-            let id = volume.id;
-            self.outdate_clients(id, touched);
-            self.forget_namespace(id, touched);
+            self.outdate_clients(volume.id, touched);
         }
         // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
         if self.feature_level() >= FeatureLevel::SPACE {

@@ -177,8 +177,9 @@ impl Queue {
             return Ok(None);
         }
         let found = map.volumes.get(&used.volume).and_then(|volume| {
-            let namespace = volume.nvme.as_ref().filter(|namespace| namespace.number == used.number)?;
-            Some((volume, namespace, namespace.export(controller.host)?))
+            let namespace = volume.nvme.as_ref()?;
+            let export = namespace.export(controller.host).filter(|export| export.number == used.number)?;
+            Some((volume, namespace, export))
         });
         let (volume, namespace, export) = found.ok_or(Status::INVALID_NAMESPACE)?;
         let is_own =

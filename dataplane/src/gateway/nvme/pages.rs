@@ -41,11 +41,9 @@ impl Shown {
     /// Returns its number too. `None`: the volume is not exported to this host.
     pub fn of(volume: &Volume, host: u32) -> Option<(u32, Self)> {
         let namespace = volume.nvme.as_ref()?;
-        let (is_read_only, uuid) = (namespace.export(host)?.read_only, namespace.uuid[..].try_into().ok()?);
-        Some((
-            namespace.number,
-            Self { volume: volume.id, size_bytes: volume.size_bytes, is_read_only, uuid },
-        ))
+        let export = namespace.export(host)?;
+        let (is_read_only, uuid) = (export.read_only, namespace.uuid_of(export));
+        Some((export.number, Self { volume: volume.id, size_bytes: volume.size_bytes, is_read_only, uuid }))
     }
 }
 

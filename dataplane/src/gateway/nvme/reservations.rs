@@ -110,7 +110,7 @@ impl Queue {
         } else if command.word(11) & 1 == 0 {
             return Err(Status::SHORT_HOST_IDENTIFIERS.into());
         }
-        let (map, controller) = (self.shared.volumes.map(), self.of_io());
+        let map = self.shared.volumes.map();
         let namespace = map.volumes.get(&used.volume).and_then(|volume| volume.nvme.as_ref());
         let namespace = namespace.ok_or(Status::INVALID_NAMESPACE)?;
         let mut page = vec![0; ENTRY_BYTES * (1 + namespace.registrants.len())];
@@ -119,7 +119,7 @@ impl Queue {
         put::<2>(&mut page, 5, namespace.registrants.len() as u64);
         page[9] = 1; // It outlasts a power failure.
         for (entry, registrant) in page.chunks_mut(ENTRY_BYTES).skip(1).zip(&namespace.registrants) {
-            put::<2>(entry, 0, if registrant.host == controller.host { controller.id } else { u16::MAX });
+            put::<2>(entry, 0, u16::MAX); // A registration belongs to no single controller.
             entry[2] = namespace.is_held_by(registrant.host).into();
             put::<8>(entry, 8, registrant.key);
             entry[16..32].iter_mut().zip(&registrant.host_id).for_each(|(to, from)| *to = *from);

@@ -5,7 +5,7 @@
 #   host-shutdown.sh node|pool|files PID
 #
 # Without it, all containers get SIGTERM at once: from their scopes with CRI-O, else after the network has stopped.
-# 1. The first of the three units ends the pods that have claims, and frees their mounts and loop devices.
+# 1. The first of the three units ends the pods that have claims, and frees their mounts and devices.
 # 2. The containers pool and files end, once their last files are closed and written.
 # 3. The node ends.
 #
@@ -15,7 +15,7 @@ shopt -s nullglob
 
 readonly role=$1 pid=$2
 readonly STATE=/run/xsan-shutdown
-# The driver keeps a link to the loop device of each volume here.
+# The driver keeps a link to the device of each volume here.
 readonly LINKS=/run/xsan-csi/devices
 # TimeoutStopSec of the units must exceed the sum of all waits, which is 200 s.
 readonly UNMOUNT_SECONDS=10 POD_SECONDS=60 DETACH_SECONDS=60 CONTAINER_SECONDS=35
@@ -33,7 +33,7 @@ wait_for_end() {
 }
 
 # Prints the names of the driver's loop devices. A link may be stale, so the device's file must confirm it.
-devices() {
+loop_devices() {
     local link device volume file
     for link in "$LINKS"/* "$LINKS"/read-only/*; do
         device=$(readlink "$link") volume=${link##*/}
@@ -41,6 +41,19 @@ devices() {
         if [[ ${file% (deleted)} == */"${volume//://}" ]]; then echo "${device##*/}"; fi
     done
 }
+
+# Prints the names of the driver's NVMe devices. Their links have the form nvme:UUID:NUMBER:PATH.
+nvme_devices() {
+    local link kind uuid device
+    for link in "$LINKS"/*; do
+        IFS=: read -r kind uuid _ device < <(readlink "$link")
+        if [ "$kind" = nvme ] && grep -qsxF "$uuid" "/sys/block/${device##*/}/uuid"; then echo "${device##*/}"; fi
+    done
+}
+
+devices() { loop_devices; nvme_devices; }
+
+unwritten_devices() { loop_devices; [ -e "$STATE/flushed" ] || nvme_devices; }
 
 # Prints patterns for the lines of mountinfo that show a claim.
 claim_patterns() {
@@ -87,6 +100,21 @@ detach() {
     losetup --detach "$1"
 }
 
+flush_nvme() {
+    local device
+    for device in $(nvme_devices); do sync && sync "/dev/$device" || return; done
+    touch "$STATE/flushed"
+}
+
+# An NVMe device would wait for the network for ever. If the host has xsan-nvme.service, that ends all of them later.
+disconnect_nvme() {
+    local device path
+    if systemctl --quiet is-active xsan-nvme.service; then return; fi
+    for device in $(nvme_devices | head -n 1); do
+        for path in "/sys/block/$device"/device/nvme*/delete_controller; do echo 1 >"$(readlink -f "$path")" & done
+    done
+}
+
 release_claims() {
     local path device
     claim_patterns >"$STATE/claims"
@@ -96,8 +124,10 @@ release_claims() {
     wait_for_end $UNMOUNT_SECONDS "mounts" host_mounts
     terminate_users
     wait_for_end $POD_SECONDS "processes of pods" users || users | xargs --no-run-if-empty kill -KILL
-    for device in $(devices); do detach "/dev/$device" & done
-    wait_for_end $DETACH_SECONDS "devices with unwritten data" devices && echo "the pods with claims have ended"
+    for device in $(loop_devices); do detach "/dev/$device" & done
+    flush_nvme &
+    wait_for_end $DETACH_SECONDS "devices with unwritten data" unwritten_devices && echo "the pods with claims have ended"
+    disconnect_nvme
 }
 
 server_units() {

@@ -60,7 +60,9 @@ impl World {
     /// The last client of a host closes the volume. The host opens it again for the next one.
     /// Another host may be paused meanwhile, so that its attachment is fenced.
     pub fn fault_reopen(&mut self, host: usize, other: usize) {
-        if self.random.one_in(2) {
+        if self.has_paths() && !self.random.one_in(4) {
+            return self.fault_late_path(host, other);
+        } else if self.random.one_in(2) {
             let until = self.now + 3 * SECOND + self.random.below(2 * SECOND);
             self.log(|| format!("host {other}: its data process pauses, and clients move to others"));
             self.hosts[other].data_paused_until = until;
@@ -69,9 +71,6 @@ impl World {
     }
 
     pub fn close_volume(&mut self, host: usize) {
-        if self.has_paths() && !self.random.one_in(4) {
-            return self.connect_path(host, true);
-        }
         let node = self.hosts[host].node;
         let volume = &self.control.state.map().volumes[&VOLUME];
         if let (Some(token), Some(process)) = (volume.token_for(node), &self.hosts[host].process) {

@@ -10,7 +10,7 @@ use xsan_protocol::proto::nvme_report::Open;
 use xsan_protocol::proto::{NvmeExport, NvmeHost, NvmeReport};
 
 use super::attach::VOLUME;
-use crate::plan::PATH_SEEDS;
+use crate::plan::{MS, PATH_SEEDS};
 use crate::world::World;
 
 impl World {
@@ -57,6 +57,16 @@ impl World {
             }
         };
         self.propose(host, command);
+    }
+
+    /// A host gives its path up while another one holds the path's writes back, and hears of the end even later.
+    pub fn fault_late_path(&mut self, host: usize, other: usize) {
+        let until = self.now + 20 * MS + self.random.below(400 * MS);
+        self.log(|| format!("host {host} replaces its path, and host {other} pauses"));
+        let late = &mut self.hosts[other];
+        late.data_paused_until = late.data_paused_until.max(until);
+        late.maps_late_until = late.maps_late_until.max(until + self.random.below(400 * MS));
+        self.connect_path(host, true);
     }
 
     /// Fences the operations of all paths that had ended when a usable one began.

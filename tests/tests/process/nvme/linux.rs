@@ -101,8 +101,15 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
     preempt(&cluster, &mut guest);
 
     guest.run("xsan-cli volume unmap vm && ! ls /sys/class/nvme/*/subsysnqn").unwrap();
+    assert!(guest.try_run("xsan-cli volume map vm").unwrap().1.contains("under the name web"));
+    guest.run("echo web > /proc/sys/kernel/hostname").unwrap();
     guest.run("mount $(xsan-cli volume map vm) /mnt && test -s /mnt/a && xsan-cli volume map vm").unwrap();
     assert!(guest.try_run("xsan-cli volume unmap vm").unwrap().1.contains("is in use"));
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/systemd/nvme-host");
+    guest
+        .run(&format!("echo last > /mnt/b && {script} disconnect && ! ls /sys/class/nvme/*/subsysnqn"))
+        .unwrap();
+    guest.run("! findmnt /mnt && mount $(xsan-cli volume map vm) /mnt && grep last /mnt/b").unwrap();
     guest.run("umount /mnt && xsan-cli volume unmap vm").unwrap();
     stage(&cluster, &mut guest);
 }
@@ -136,7 +143,7 @@ fn stage(cluster: &Cluster, guest: &mut Host) {
     guest
         .run(&format!(
             "mkdir -p /run/xsan /run/staged; socat UNIX-LISTEN:/run/xsan/control.sock,fork TCP:{control} &
-        xsan-csi driver --node-id guest --socket /run/csi.sock 2>/run/csi.log &
+        xsan-csi driver --node-id web --socket /run/csi.sock 2>/run/csi.log &
         socat TCP-LISTEN:{FORWARDED_PORT},fork UNIX:/run/csi.sock &"
         ))
         .and_then(|_| guest.wait("test -S /run/csi.sock"))
@@ -206,6 +213,35 @@ fn stage(cluster: &Cluster, guest: &mut Host) {
         runtime.block_on(node.node_unpublish_volume(at("/run/pod"))).unwrap();
         (0..2).for_each(|_| drop(runtime.block_on(node.node_unstage_volume(at("/run/staged"))).unwrap()));
     }
+
+    // The guest of a virtual machine on an absent host must not write beside the next one.
+    rival.export(cluster, &volume_id).unwrap();
+    let shared = VolumeCapability {
+        access: Some(Access::Block(proto::Empty {})),
+        access_mode: Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() }),
+    };
+    runtime
+        .block_on(node.node_stage_volume(proto::StageRequest { capability: Some(shared), ..stage }))
+        .unwrap();
+    assert!(!cluster.run("nvme list").unwrap().contains("rival"));
+    // A boot removes the device and its link.
+    guest.run("nvme disconnect-all && find /run -lname 'nvme:*' -delete").unwrap();
+    runtime.block_on(node.node_unstage_volume(at("/run/staged"))).unwrap();
+    guest.run("rmdir /run/staged").unwrap();
     assert_eq!(cluster.run("nvme list").unwrap().trim(), "no exports");
+    let snapshot = proto::CreateSnapshotRequest {
+        source_volume_id: volume_id.clone(),
+        name: "s".into(),
+        ..Default::default()
+    };
+    let snapshot_id = runtime
+        .block_on(controller.create_snapshot(snapshot))
+        .unwrap()
+        .into_inner()
+        .snapshot
+        .unwrap()
+        .snapshot_id;
+    rival.export(cluster, &snapshot_id).unwrap();
+    runtime.block_on(controller.delete_snapshot(proto::DeleteSnapshotRequest { snapshot_id })).unwrap();
     runtime.block_on(controller.delete_volume(proto::DeleteVolumeRequest { volume_id })).unwrap();
 }

@@ -1,5 +1,8 @@
 //! `xsan-cli volume map` and `unmap`: a volume as a block device of this host.
 
+use std::path::Path;
+use std::process::Command;
+
 use xsan_client::ControlClient;
 use xsan_client::mapping::{Initiator, MapError};
 use xsan_client::view::json;
@@ -12,7 +15,7 @@ use crate::failure::Failure;
 pub struct Mapping {
     /// Name of the volume, or VOLUME@SNAPSHOT
     name: String,
-    /// Name of this host among the NVMe hosts, if the cluster does not know its NQN yet [default: its host name]
+    /// Name of this host among the NVMe hosts [default: its host name]
     #[arg(long)]
     host: Option<String>,
 }
@@ -45,6 +48,18 @@ fn failure(name: &str, error: MapError) -> Failure {
     }
 }
 
+/// Starts the unit that ends the devices before a shutdown stops the network.
+fn order_shutdown() {
+    const UNIT: &str = "xsan-nvme.service";
+    // At boot, the unit itself may run this command.
+    let start = || Command::new("systemctl").args(["start", "--no-block", UNIT]).output();
+    if Path::new("/run/systemd/system").exists() && !start().is_ok_and(|output| output.status.success()) {
+        note(format_args!(
+            "note: {UNIT} cannot be started, so a shutdown can hang; install it, or unmap the volume before each shutdown"
+        ));
+    }
+}
+
 pub async fn map(client: &ControlClient, options: MapOptions, as_json: bool) -> Result<String, Failure> {
     let Mapping { name, host } = options.mapping;
     let initiator = Initiator::of_this_host(host.as_deref());
@@ -53,6 +68,7 @@ pub async fn map(client: &ControlClient, options: MapOptions, as_json: bool) -> 
     for path in &mapped.missing_paths {
         note(format_args!("note: the path to {path}; repeat the command to add it"));
     }
+    order_shutdown();
     let (device, export) = (mapped.device.display().to_string(), ExportView::all(&mapped.host).next());
     Ok(if as_json { json(serde_json::json!({ "device": device, "export": export })) } else { device })
 }

@@ -1,5 +1,7 @@
 //! The invariants of NVMe hosts, exports and paths.
 
+use std::collections::BTreeSet;
+
 use xsan_protocol::ids::{Incarnation, NodeId, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::proto::{NvmeController, NvmeHost, NvmeTable};
@@ -26,9 +28,10 @@ impl ClusterState {
             "gateways have distinct slots",
             are_distinct(table.gateways.iter().map(|gateway| gateway.slot)),
         )?;
-        let numbers = || self.map.volumes.values().filter_map(|volume| Some(volume.nvme.as_ref()?.number));
+        let of = |volume: &Volume| BTreeSet::from_iter(volume.exports().iter().map(|export| export.number));
+        let numbers = || self.map.volumes.values().flat_map(of);
         rule(
-            "namespaces have distinct numbers, below the counter",
+            "volumes have distinct namespace numbers, below the counter",
             are_distinct(numbers()) && numbers().all(|number| (1..=table.last_namespace).contains(&number)),
         )?;
         hosts().try_for_each(|host| self.check_host(host))?;
@@ -58,6 +61,7 @@ impl ClusterState {
 
     fn check_exports(&self, volume: &Volume) -> Checked {
         let (rule, Some(namespace)) = (rules_of(Key::Volume(volume.id)), &volume.nvme) else { return Ok(()) };
+        rule("it has a namespace only while it is exported", !namespace.exports.is_empty())?;
         rule(
             "it has one export for each host",
             are_distinct(namespace.exports.iter().map(|export| export.host)),

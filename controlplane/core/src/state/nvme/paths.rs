@@ -214,13 +214,7 @@ impl ClusterState {
         if (old.node, old.serial) == (wanted.node, wanted.serial) {
             return;
         }
-        let mut new = NvmeExport {
-            host: old.host,
-            read_only: old.read_only,
-            is_used: old.is_used,
-            lost_in: old.lost_in,
-            ..NvmeExport::default()
-        };
+        let mut new = old.without_path();
         if wanted.serial != 0
             && self.grant(id, NodeId(wanted.node), &host.owner(), touched).is_ok()
             && let Some(token) = self.new_path_token(id)

@@ -134,6 +134,31 @@ fn an_exclusive_volume_belongs_to_one_host_until_a_takeover() {
     assert!(state.map.volumes[&VM].exports().is_empty() && state.nvme.hosts[0].active.is_some());
 }
 
+fn unexport(host: &str) -> Command {
+    Command::UnexportVolume(UnexportVolume { volume: VM.0, host: host.into() })
+}
+
+#[test]
+fn an_unexport_frees_an_exclusive_volume() {
+    let mut state = with_hosts(&[]);
+    let exclusive = Command::SetAccess(SetAccess { volume: VM.0, access: Access::Exclusive.to_message() });
+    assert_eq!([apply(&mut state, exclusive), apply(&mut state, export("a"))], [None, None]);
+    // The gateway dies with its host, and never closes the volume.
+    report(&mut state, 1, 10, &[(10, 1)], &[]);
+    assert_eq!([apply(&mut state, unexport("a")), apply(&mut state, export("b"))], [None, None]);
+    assert!(!state.claims().is_empty(), "the next path waits for the fence");
+}
+
+#[test]
+fn a_saved_state_has_no_number_that_a_host_may_have_lost() {
+    let mut state = with_hosts(&["a"]);
+    let mut saved = state.clone();
+    saved.renumber_exports();
+    let saved = ClusterState::from_image(saved.image()).unwrap();
+    assert_eq!([apply(&mut state, unexport("a")), apply(&mut state, export("a"))], [None, None]);
+    assert!(namespace(&saved).exports[0].number > state.nvme.last_namespace);
+}
+
 #[test]
 fn reservations_follow_the_specification_and_replace_the_tokens_of_losers() {
     use Action::{Acquire, Clear, Preempt, Register, Release, Replace, Unregister};
