@@ -3,6 +3,8 @@
 //! Used by `xsan-cli volume map` and by the driver for Kubernetes. Every step can be repeated.
 //! The device needs no process of XSAN on this host afterwards.
 
+mod device;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::{IpAddr, UdpSocket};
@@ -12,20 +14,19 @@ use std::time::{Duration, Instant};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::nvme::{UUID_BYTES, nqn_of, uuid_from, uuid_text};
-use xsan_protocol::proto::{AddNvmeHostRequest, NvmeHost, NvmeHostStatus, NvmePortal};
+use xsan_protocol::proto::{AddNvmeHostRequest, NvmeExportStatus, NvmeHost, NvmeHostStatus, NvmePortal};
 
+pub use self::device::device_with;
+use self::device::release;
 use crate::{ClientError, ControlClient};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
-const DISKS: &str = "/sys/block";
 const MULTIPATH: &str = "/sys/module/nvme_core/parameters/multipath";
 /// Longest wait for a device to appear or to go, and the interval of the looks.
 const DEVICE_WAIT: Duration = Duration::from_secs(30);
 const DEVICE_CHECKED: Duration = Duration::from_millis(20);
-const EBUSY: i32 = 16;
 const EALREADY: i32 = 114;
-const O_EXCL: i32 = 0o200;
 
 /// Why a volume was not mapped or unmapped.
 #[derive(Debug, thiserror::Error)]
@@ -127,12 +128,16 @@ impl Initiator {
                 "use a kernel with CONFIG_NVME_HOST_AUTH, or run xsan-cli nvme host add with --replace --no-secret",
             ));
         }
-        let was_exported = status.exports.iter().any(|export| export.volume == volume);
+        let earlier = status.exports.iter().find(|export| export.volume == volume);
+        let changes = |export: &&NvmeExportStatus| export.read_only != read_only && !volume.contains('@');
+        if let Some(device) = earlier.filter(changes).and_then(|export| device_with(&export.uuid)) {
+            blocking(move || release(&device, false)).await?;
+        }
         let exported = client.export_volume(volume, &name, read_only).await?;
         let uuid = exported.exports.first().map(|export| export.uuid.clone()).unwrap_or_default();
         match self.connect(&status, &host, &uuid).await {
             Ok((device, missing_paths)) => Ok(Mapped { device, host: exported, missing_paths }),
-            Err(error) if was_exported => Err(error),
+            Err(error) if earlier.is_some() => Err(error),
             Err(error) => match client.unexport_volume(volume, &name).await {
                 Ok(_) => Err(error),
                 Err(_) => Err(error_keeps(&error)),
@@ -142,7 +147,7 @@ impl Initiator {
 
     /// Flushes the device of a volume and ends its export. After the last one, the host disconnects.
     ///
-    /// Returns whether the volume was exported to this host. With `is_forced`, a flush that fails is no error.
+    /// Returns whether the volume was exported to this host. With `is_forced`, only a mount or another exclusive use is an error.
     pub async fn unmap(
         &self,
         client: &ControlClient,
@@ -274,7 +279,7 @@ impl Initiator {
             .filter(|(_, secret)| !secret.is_empty())
             .map(|(option, secret)| format!(",{option}={secret}"));
         format!(
-            "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={},hostid={},ctrl_loss_tmo=-1,reconnect_delay=1,hdr_digest,data_digest{}",
+            "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={},hostid={},ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=3,hdr_digest,data_digest{}",
             portal.address,
             portal.port,
             self.nqn,
@@ -334,34 +339,6 @@ fn source_towards(address: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if address.is_ipv4() { [0; 4].into() } else { [0u8; 16].into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((address, 1)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
-}
-
-/// The block device of the namespace with this UUID. Its single paths are hidden.
-pub fn device_with(uuid: &str) -> Option<PathBuf> {
-    let is_it = |disk: &PathBuf| {
-        line(disk.join("uuid")).is_some_and(|found| found == uuid)
-            && line(disk.join("hidden")).is_none_or(|hidden| hidden == "0")
-    };
-    Some(Path::new("/dev").join(entries(DISKS).find(is_it)?.file_name()?))
-}
-
-/// Fails if the device is mounted or part of another one. Otherwise it writes its cached pages back.
-fn release(device: &Path, is_forced: bool) -> Result<(), MapError> {
-    use std::os::unix::fs::OpenOptionsExt;
-    let opened = OpenOptions::new().read(true).custom_flags(O_EXCL).open(device);
-    match opened.and_then(|file: File| file.sync_all()) {
-        Err(error) if error.raw_os_error() == Some(EBUSY) => Err(MapError::Host {
-            code: Code::VolumeAttached,
-            problem: format!("{} is in use", device.display()),
-            remedy: "unmount it, or stop the program or device that holds it; lsblk shows them",
-        }),
-        Err(_) if is_forced => Ok(()),
-        Err(error) => Err(unusable(
-            format!("{} cannot be flushed: {error}", device.display()),
-            "see dmesg; --force gives the unwritten data up",
-        )),
-        Ok(()) => Ok(()),
-    }
 }
 
 /// Locks the kernel's device for connects, which all containers of a host share. `None`: the host has none.

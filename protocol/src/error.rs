@@ -154,7 +154,7 @@ errors! {
     303 OutOfRange          Never   "the request reaches beyond the end of the volume" "use only offsets within the size of the volume";
     304 VolumeNotFound      Never   "no volume has this name" "find the volume with xsan-cli volume list";
     305 VolumeExists        Never   "a volume with this name already exists" "choose another name";
-    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
+    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names, or end its NVMe exports; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
     307 Fenced              Never   "another client has taken over the volume, or a newer session of the same client has replaced this session" "connect again, after a check that no other client still needs the volume";
     308 FrameInvalid        Never   "a message between two programs is malformed" "upgrade the older program; if the releases are equal, check the network";
     // Number 309 was `AuthFailed`. It stays unused.
@@ -234,6 +234,7 @@ errors! {
     389 FileSnapshotsLeft   Never   "the file system has snapshots" "delete them first, with xsan-cli fs snapshot delete";
     390 FileDenied          Never   "the owner, mode or ACL of the file or a directory above it does not allow it" "show them with xsan-cli file ls -l, and your uid with xsan-cli user list; their owner or an operator can change them";
     391 MapFailed           Never   "this host cannot get the volume as a block device, or cannot give it back" "remove the cause that the message names, then repeat the command";
+    392 VolumeReserved      Never   "an NVMe host has a reservation on the volume, so other clients may only read it" "find the host with xsan-cli nvme list; release the reservation there, or end its export";
 }
 
 impl Code {

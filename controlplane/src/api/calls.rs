@@ -190,7 +190,7 @@ calls! {
     get_nvme_host(GetNvmeHostRequest) -> NvmeHostStatus, needs NVME nvme::WHAT
         => |node, r, by| nvme::get_host(node, by, r).await;
     list_nvme_hosts(ListNvmeHostsRequest) -> ListNvmeHostsReply, needs NVME nvme::WHAT
-        => |node, _, by| Ok(nvme::list_hosts(node, by).await);
+        => |node, _, by| nvme::list_hosts(node, by).await;
     delete_nvme_host(DeleteNvmeHostRequest) -> DeleteNvmeHostReply, needs NVME nvme::WHAT
         => |node, r| nvme::delete_host(node, r).await;
     export_volume(ExportVolumeRequest) -> NvmeHostStatus, needs NVME nvme::WHAT

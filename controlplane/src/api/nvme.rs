@@ -18,6 +18,8 @@ use super::Context;
 use super::buckets::{invalid, newest};
 use super::error::ApiError;
 use crate::clock::unix_ms;
+use crate::observe::fan_out;
+use crate::raft::handle::ProposeError;
 
 /// The feature that needs a level, for the message that refuses it.
 pub const WHAT: &str = "volumes can be exported by NVMe";
@@ -40,6 +42,11 @@ fn new_secret() -> String {
 
 fn refused(error: StateError) -> ApiError {
     ApiError::Refused(error.into())
+}
+
+/// An older state would show paths that have ended, and callers fence the hosts that it shows as absent.
+async fn present(context: &Context) -> Result<Arc<ClusterState>, ApiError> {
+    fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))
 }
 
 fn check(request: &proto::AddNvmeHostRequest) -> Result<(), String> {
@@ -144,7 +151,7 @@ pub async fn get_host(
     by: &Admission,
     request: proto::GetNvmeHostRequest,
 ) -> Result<NvmeHostStatus, ApiError> {
-    let state = newest(context).await;
+    let state = present(context).await?;
     let here = || state.map().nodes.get(&context.handle.node()).map(|node| node.address);
     let caller = by.peer.address.filter(|address| !address.is_loopback()).or_else(here);
     Ok(status(
@@ -155,13 +162,12 @@ pub async fn get_host(
     ))
 }
 
-pub async fn list_hosts(context: &Context, by: &Admission) -> proto::ListNvmeHostsReply {
-    let state = newest(context).await;
+pub async fn list_hosts(context: &Context, by: &Admission) -> Result<proto::ListNvmeHostsReply, ApiError> {
+    let state = present(context).await?;
     let mut hosts = Vec::from_iter(&state.nvme().hosts);
     hosts.sort_by_key(|host| &host.name);
-    proto::ListNvmeHostsReply {
-        hosts: hosts.into_iter().map(|host| without_secrets(&state, host, by)).collect(),
-    }
+    let hosts = hosts.into_iter().map(|host| without_secrets(&state, host, by)).collect();
+    Ok(proto::ListNvmeHostsReply { hosts })
 }
 
 pub async fn delete_host(

@@ -30,6 +30,8 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
         let is_served = survey.leader != NodeId(0) && host.is_served(state.map());
         if stranded.contains(&host.id) && !is_served {
             found.push((Check::NvmeNoPath, object, "it is connected, and has no active path".to_owned()));
+        } else if survey.leader == NodeId(0) && host.active.is_some() {
+            found.push((Check::NvmeNoPath, object, "no path can serve it without a leader".to_owned()));
         } else if let Some(active) = host.active.filter(|_| has_choice && nodes.len() == 1) {
             let node = state.node_name(NodeId(active.node));
             found.push((Check::NvmeOnePath, object, format!("it is connected to {node} only")));

@@ -186,10 +186,10 @@ impl Controller {
 
     /// A dead host may have staged a snapshot.
     async fn end_absent_exports(&self, snapshot: &str) -> Result<()> {
-        if if_found(self.client.get_volume(snapshot).await)?.is_some_and(|one| !one.nvme_hosts.is_empty()) {
-            crate::exports::end_absent(&self.client, snapshot, None).await?;
+        match crate::exports::end_absent(&self.client, snapshot, None).await {
+            Err(error) if error.code() == Code::UpgradeUnfinished => Ok(()),
+            result => result.map(drop),
         }
-        Ok(())
     }
 
     /// Closes a volume at dead hosts, and refuses it if a live one has staged it. Returns whether it exists.

@@ -255,6 +255,18 @@ impl VolumeClient {
         if end > volume.size_bytes {
             return Err(Code::OutOfRange);
         }
+        // The gateway for NVMe knows which of its hosts may write.
+        if volume.nvme.as_ref().is_some_and(|namespace| namespace.reservation != 0)
+            && !request.client.peer.is_nvme
+            && matches!(
+                request.operation,
+                BlockOperation::Write { .. }
+                    | BlockOperation::WriteZeroes { .. }
+                    | BlockOperation::Trim { .. }
+            )
+        {
+            return Err(Code::VolumeReserved);
+        }
         let connection = request.client.connection().get_or_init(|| {
             let client = || Writer::of(request.client.peer, &map, self.transport.node());
             let inherits_nothing = is_internal(&volume.name) || request.client.peer.is_nvme;

@@ -250,6 +250,8 @@ impl Plan {
             let mut plan =
                 std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
             (plan.opens, plan.has_home, plan.weights.reopen) = (true, false, 40 + random.below(80));
+            // Its host could not move to another gateway, so a node could never leave.
+            plan.weights.remove_node = 0;
             // Only a reader with a replica on its own host can overtake a late write.
             (plan.readers, plan.blocks) = (plan.nodes, 1 + random.below(2) as u32);
             (plan.parts, plan.think_ns) = (plan.parts.min(3), plan.think_ns.max(4 * MS));

@@ -113,6 +113,6 @@ fn clients_finish_although_the_network_stays_broken() {
 #[test]
 fn paths_of_nvme_hosts_are_replaced_without_a_violation() {
     let mut total = Summary::default();
-    PATH_SEEDS.take(6).for_each(|seed| total.add(&run(seed)));
+    PATH_SEEDS.take(12).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("path replaced with operations in flight"), "{total:?}");
 }

@@ -132,6 +132,25 @@ fn a_path_ends_with_its_keep_alives_its_maintenance_and_its_quorum() {
 }
 
 #[test]
+fn a_volume_without_storage_does_not_stall_the_others_of_its_host() {
+    let (mut cluster, host, id) = start(NodeOptions::small());
+    cluster.run("policy create all --replica-count 3 --min-replicas 3").unwrap();
+    cluster.run("volume create --name stuck --size 32MiB --policy all").unwrap();
+    let stuck = host.export(&cluster, "stuck").unwrap();
+    let mut controller = Controller::active(gateway(&cluster, 0), &host).unwrap();
+    let standby = Controller::connect(gateway(&cluster, 2), &host).unwrap();
+    wait_until("the second path", || cluster.run("nvme host list").unwrap().contains("(active), "));
+    cluster.kill_node(2).unwrap();
+    cluster.wait_finding("NVME_ONE_PATH", "web", true).unwrap();
+    drop(standby);
+    // It ends once the groups go on without the node.
+    controller.io.write(id, 0, &vec![1; MIB]).and_then(|()| controller.io.flush(id)).unwrap();
+    (0..30).for_each(|index| controller.io.send(ranged(2, stuck, index << 20, MIB), &[], MIB).unwrap());
+    controller.io.write(id, 0, &vec![2; MIB]).unwrap();
+    assert!(controller.io.read(id, 0, MIB).unwrap() == vec![2; MIB]);
+}
+
+#[test]
 fn a_host_sees_only_its_exports_and_they_protect_their_volumes() {
     let (cluster, host, id) = start(NodeOptions::small());
     let data = cluster.fill(0, "vm", PAGE, 1).unwrap();
@@ -309,7 +328,9 @@ fn a_reservation_outlasts_its_path_and_a_preemption_fences_its_holder() {
     assert_eq!([reserve(&mut holder, 0x0d, 0, [0, 1]), reserve(&mut holder, 0x11, 0, [1, 0])], [Some(0); 2]);
     assert_eq!(status_of(other.io.write(id, 0, &[2; PAGE])), Some(status::CONFLICT));
     assert_eq!(status_of(other.io.read(id, 0, PAGE)), Some(0));
-    drop(holder);
+    let mut by_nbd = cluster.connect(0, "vm").unwrap();
+    assert!(by_nbd.write(0, &[3; PAGE]).is_err() && by_nbd.read(0, &mut [0; PAGE]).is_ok());
+    drop((holder, by_nbd));
     let mut holder = Controller::active(gateway(&cluster, 2), &first).unwrap();
     holder.io.write(id, 0, &[1; PAGE]).unwrap();
     assert!(cluster.run("nvme list --host web").unwrap().contains("holds write-exclusive"));

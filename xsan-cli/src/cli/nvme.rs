@@ -35,6 +35,9 @@ pub enum NvmeCommand {
         /// Let it only read. A snapshot is always read-only
         #[arg(long)]
         read_only: bool,
+        /// Do not ask for confirmation on a terminal, before the export of a connected host changes
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Take a volume from a host. No write of that host lands after the command has returned
     #[command(after_help = "Example:\n  xsan-cli nvme unexport vm-1 --host web-7\n\n\
@@ -110,21 +113,21 @@ pub enum HostCommand {
 pub async fn run(client: &ControlClient, command: NvmeCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         NvmeCommand::Host { command } => run_host(client, command, as_json).await,
-        NvmeCommand::Export { volume, host, read_only } => {
+        NvmeCommand::Export { volume, host, read_only, yes } => {
+            let changes = |export: &ExportView| export.read_only != read_only && !volume.contains('@');
+            let question = format!(
+                "Host {host} is connected, and must not have {volume} in use now. Change its export?"
+            );
+            ask_if_connected(client, (&volume, &host), yes, changes, &question).await?;
             let status = client.export_volume(&volume, &host, read_only).await.about("volume", &volume)?;
             let shown =
                 ExportView::all(&status).map(|view| if as_json { json(view) } else { exported(&view) });
             Ok(shown.collect())
         }
         NvmeCommand::Unexport { volume, host, yes } => {
-            if has_user(yes) {
-                let status = client.get_nvme_host(&host, false).await.about(HOST, &host)?;
-                if ExportView::all(&status).any(|export| export.volume == volume && export.active.is_some()) {
-                    require(&format!(
-                        "Host {host} is connected, and loses all that it has not written to {volume} yet. Unexport it?"
-                    ))?;
-                }
-            }
+            let question =
+                format!("Host {host} is connected, and loses its unwritten data of {volume}. Unexport it?");
+            ask_if_connected(client, (&volume, &host), yes, |_| true, &question).await?;
             let was_exported = client.unexport_volume(&volume, &host).await.about("volume", &volume)?;
             Ok(match (as_json, was_exported) {
                 (true, _) => {
@@ -147,6 +150,22 @@ pub async fn run(client: &ControlClient, command: NvmeCommand, as_json: bool) ->
             Ok(if as_json { json(views) } else { exports(&views) })
         }
     }
+}
+
+async fn ask_if_connected(
+    client: &ControlClient,
+    (volume, host): (&str, &str),
+    yes: bool,
+    changes: impl Fn(&ExportView) -> bool,
+    question: &str,
+) -> Result<(), Failure> {
+    if has_user(yes) {
+        let status = client.get_nvme_host(host, false).await.about(HOST, host)?;
+        if ExportView::all(&status).any(|one| one.volume == volume && one.active.is_some() && changes(&one)) {
+            require(question)?;
+        }
+    }
+    Ok(())
 }
 
 async fn run_host(client: &ControlClient, command: HostCommand, as_json: bool) -> Result<String, Failure> {

@@ -57,9 +57,7 @@ fn times_text(view: &WhyView, volume: &str) -> String {
         vec![latency(cost.us), share, cost.node.clone().unwrap_or_default(), cost.description.to_owned()]
     });
     let columns = [Number("TIME"), Number("SHARE"), Text("NODE"), Text("REASON")];
-    let remedy = view.reasons.first().map_or("", |cost| cost.remedy);
-    format!(
-        "{volume}: {rate:.0} reads and writes per second, {us} each\n\n{}\nwhat to do about the first: {remedy}\n",
-        table(&columns, rows)
-    )
+    let summary = format!("{volume}: {rate:.0} reads and writes per second, {us} each\n");
+    let Some(first) = view.reasons.first() else { return summary };
+    format!("{summary}\n{}\nwhat to do about the first: {}\n", table(&columns, rows), first.remedy)
 }

@@ -12,7 +12,7 @@ pub fn decide(now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Optio
     let table = state.nvme();
     let nodes = table.gateways.iter().map(|gateway| gateway.node);
     let nodes = Vec::from_iter(nodes.filter(|node| is_gone(NodeId(*node))));
-    if table.hosts.iter().filter_map(|host| host.active).any(|active| nodes.contains(&active.node)) {
+    if table.hosts.iter().flat_map(|host| &host.controllers).any(|one| nodes.contains(&one.node)) {
         return Some(Command::EndNvmePaths(EndNvmePaths { nodes }));
     }
     let awaited = state.nvme_awaited()?;

@@ -101,7 +101,7 @@ pub(super) fn errno(code: Code, writes: bool) -> Errno {
         Code::OutOfRange if writes => Errno::NoSpc,
         Code::OutOfRange | Code::InvalidArgument => Errno::Inval,
         Code::Unsupported => Errno::NotSup,
-        Code::SnapshotReadOnly => Errno::Perm,
+        Code::SnapshotReadOnly | Code::VolumeReserved => Errno::Perm,
         Code::MemoryShort => Errno::NoMem,
         // The volume is deleted, or another client has taken it over, so this export cannot recover.
         Code::VolumeNotFound | Code::NotFound | Code::Fenced => Errno::Shutdown,

@@ -22,7 +22,7 @@ use super::controller::{Controller, End, Namespace};
 use super::queue::{Data, Queue};
 use super::wire::{Command, SECTOR_SHIFT, Status, TRANSFER_MAX, number};
 use crate::disk::buffers::{Buffer, BufferMut};
-use crate::gateway::budget::{Permit, Slots};
+use crate::gateway::budget::{Budget, Permit, Slots};
 use crate::gateway::limits::Throttle;
 use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Client, Peer, Volumes};
 
@@ -79,6 +79,8 @@ pub(super) struct Used {
     number: u32,
     pub namespace: Arc<Namespace>,
     client: Client,
+    /// Each volume has its own, so that one without storage does not stall the others.
+    pub budget: Rc<Budget>,
     throttle: Arc<Throttle>,
     /// As of the last command.
     has_limits: Cell<bool>,
@@ -136,9 +138,10 @@ impl Queue {
         length: usize,
     ) -> Option<(Permit, BufferMut, usize)> {
         // A limited volume must not hold the buffers of others while it waits.
-        self.used.borrow().get(&command.namespace()).filter(|used| !used.has_limits.get())?;
+        let used =
+            self.used.borrow().get(&command.namespace()).filter(|used| !used.has_limits.get())?.clone();
         let begin = begin_of(command);
-        let permit = at_once(self.budget.admit(Slots::new(1, begin + length))).await?;
+        let permit = at_once(used.budget.admit(Slots::new(1, begin + length))).await?;
         let buffer = at_once(permit.buffer(begin + length)).await?;
         Some((permit, buffer, begin))
     }
@@ -150,7 +153,9 @@ impl Queue {
                 .get(id)
                 .is_some_and(|one| Arc::ptr_eq(one, &used.namespace))
         };
-        self.used.borrow_mut().retain(|id, used| Rc::strong_count(used) > 1 || is_listed(id, used));
+        self.used
+            .borrow_mut()
+            .retain(|id, used| Rc::strong_count(used) > 1 || !used.budget.is_idle() || is_listed(id, used));
     }
 
     fn used(&self, number: u32) -> Result<Rc<Used>, Status> {
@@ -164,7 +169,9 @@ impl Queue {
         let (volume, client) = (namespace.volume, Client::part_of(namespace.client.clone(), peer));
         let (has_limits, has_changed, has_logged) = Default::default();
         let throttle = self.shared.counters.throttles.of(volume);
-        let used = Used { volume, number, namespace, client, throttle, has_limits, has_changed, has_logged };
+        let budget = self.shared.new_budget();
+        let used =
+            Used { volume, number, namespace, client, budget, throttle, has_limits, has_changed, has_logged };
         Ok(self.used.borrow_mut().entry(number).or_insert(Rc::new(used)).clone())
     }
 
@@ -268,7 +275,7 @@ impl Queue {
             READ => return self.read(&used, path, check(command.range(), Some(room))?.0, room, permit).await,
             WRITE => {
                 let (offset, _) = check(command.range(), Some(from_host))?;
-                let data = self.receive(command, payload, permit).await?;
+                let data = self.receive(&used, command, payload, permit).await?;
                 for (at, length) in parts(offset, from_host) {
                     let write = BlockOperation::Write { data: data.slice(at..at + length), fua };
                     self.submit(&used, path, (offset + at as u64, length as u64), write).await?;
@@ -280,13 +287,19 @@ impl Queue {
                 self.submit(&used, path, range, BlockOperation::WriteZeroes { fua, no_hole: false }).await?;
             }
             DATASET_MANAGEMENT => {
-                self.deallocate(&used, path, command, &self.receive(command, payload, permit).await?).await?
+                self.deallocate(&used, path, command, &self.receive(&used, command, payload, permit).await?)
+                    .await?
             }
             FLUSH => self.flush(&used, path).await?,
             _ if from_host == 0 => return self.report_reservation(&used, command, room),
             _ => {
-                self.change_reservation(&used, path, command, &self.receive(command, payload, permit).await?)
-                    .await?
+                self.change_reservation(
+                    &used,
+                    path,
+                    command,
+                    &self.receive(&used, command, payload, permit).await?,
+                )
+                .await?
             }
         }
         Ok(Data::None)
@@ -295,6 +308,7 @@ impl Queue {
     /// Returns the data of a command in a buffer.
     async fn receive(
         &self,
+        used: &Used,
         command: &Command,
         payload: Payload,
         permit: &mut Option<Permit>,
@@ -309,7 +323,7 @@ impl Queue {
             Payload::Copied(data) => Some(data),
             Payload::AtHost(_) => None,
         };
-        let permit = permit.insert(self.budget.admit(Slots::new(1, begin + length)).await);
+        let permit = permit.insert(used.budget.admit(Slots::new(1, begin + length)).await);
         let mut buffer = permit.buffer(begin + length).await;
         match copied {
             Some(data) => buffer[begin..].copy_from_slice(&data),
@@ -330,7 +344,7 @@ impl Queue {
             used.namespace.state().on_start_read();
         }
         let permit = permit
-            .insert(self.budget.admit(Slots::new(1, (offset % PAGE_SIZE as u64) as usize + length)).await);
+            .insert(used.budget.admit(Slots::new(1, (offset % PAGE_SIZE as u64) as usize + length)).await);
         let mut all = Vec::new();
         for (at, length) in parts(offset, length) {
             match self.submit(used, path, (offset + at as u64, length as u64), BlockOperation::Read).await? {

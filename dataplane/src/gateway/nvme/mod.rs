@@ -39,7 +39,7 @@ use self::queue::Queue;
 pub use self::target::Target;
 use super::Counters;
 use super::accept::{self, Client, Listening, Spread};
-use super::budget::Share;
+use super::budget::{Budget, Share};
 use super::nbd::Options;
 use crate::disk::os;
 use crate::disk::runtime::spawn;
@@ -75,6 +75,14 @@ struct Shared {
 }
 
 impl Shared {
+    fn new_budget(&self) -> Rc<Budget> {
+        Budget::new(
+            self.options.bytes_in_flight_max,
+            self.options.operations_in_flight_max,
+            self.share.clone(),
+        )
+    }
+
     fn table(&self) -> Arc<NvmeTable> {
         self.table.borrow().clone()
     }

@@ -72,7 +72,8 @@ pub(super) struct Queue {
     /// Set once the host is authenticated.
     pub controller: OnceCell<Arc<Controller>>,
     pub admin: OnceCell<Admin>,
-    pub budget: Rc<Budget>,
+    /// For replies without data of a volume.
+    budget: Rc<Budget>,
     pub used: RefCell<DeterministicMap<u32, Rc<Used>>>,
     outbox: Outbox,
     is_closed: Cell<bool>,
@@ -129,11 +130,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, socket: OwnedFd, peer: SocketAddr
         depth: Cell::new(2),
         controller: OnceCell::new(),
         admin: OnceCell::new(),
-        budget: Budget::new(
-            options.bytes_in_flight_max,
-            options.operations_in_flight_max,
-            shared.share.clone(),
-        ),
+        budget: shared.new_budget(),
         used: RefCell::default(),
         outbox: Outbox::new(),
         is_closed: Cell::new(false),
@@ -158,7 +155,10 @@ pub(super) async fn serve(shared: &Rc<Shared>, socket: OwnedFd, peer: SocketAddr
     drop(session);
     let written = monoio::time::timeout(LAST_WRITE_WAIT, writer).await;
     queue.outbox.abort();
-    queue.budget.idle().await;
+    let budgets = Vec::from_iter(queue.used.borrow().values().map(|used| used.budget.clone()));
+    for budget in budgets.iter().chain([&queue.budget]) {
+        budget.idle().await;
+    }
     end.unwrap_or(Ok(()))?;
     Ok(written.unwrap_or(Ok(()))?)
 }

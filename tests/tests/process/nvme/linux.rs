@@ -104,13 +104,17 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
     assert!(guest.try_run("xsan-cli volume map vm").unwrap().1.contains("under the name web"));
     guest.run("echo web > /proc/sys/kernel/hostname").unwrap();
     guest.run("mount $(xsan-cli volume map vm) /mnt && test -s /mnt/a && xsan-cli volume map vm").unwrap();
-    assert!(guest.try_run("xsan-cli volume unmap vm").unwrap().1.contains("is in use"));
+    for change in ["unmap vm", "map vm --read-only"] {
+        assert!(guest.try_run(&format!("xsan-cli volume {change}")).unwrap().1.contains("is in use"));
+    }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/systemd/nvme-host");
     guest
         .run(&format!("echo last > /mnt/b && {script} disconnect && ! ls /sys/class/nvme/*/subsysnqn"))
         .unwrap();
     guest.run("! findmnt /mnt && mount $(xsan-cli volume map vm) /mnt && grep last /mnt/b").unwrap();
-    guest.run("umount /mnt && xsan-cli volume unmap vm").unwrap();
+    let refusal = guest.try_run(&format!("umount /mnt && xsan-cli volume unmap vm 7<>{DEVICE}")).unwrap().1;
+    assert!(refusal.contains("is in use by process"), "{refusal}");
+    guest.run("xsan-cli volume unmap vm").unwrap();
     stage(&cluster, &mut guest);
 }
 

@@ -33,7 +33,7 @@ pub struct MapOptions {
 pub struct UnmapOptions {
     #[command(flatten)]
     mapping: Mapping,
-    /// Go on if the device cannot be flushed. Its unwritten data is LOST
+    /// Go on if a program has the device open, or if it cannot be flushed. Its unwritten data is LOST
     #[arg(long)]
     force: bool,
 }

@@ -114,6 +114,9 @@ pub fn new_size_note(volume: &Volume, nodes: &[Node]) -> String {
     };
     match join(volume.attached_nodes.iter().map(name)) {
         names if names.is_empty() => names,
+        names if volume.nvme.is_some() => {
+            format!("NVMe hosts get the new size now. Other clients on {names} must connect again.\n")
+        }
         names => {
             format!(
                 "Clients on {names} see the new size only after they connect again.\n\
