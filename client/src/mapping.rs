@@ -176,10 +176,7 @@ impl Initiator {
             let uuid_of = |namespace: PathBuf| line(namespace.join("uuid"));
             let has_others = controllers.iter().cloned().flat_map(entries).filter_map(uuid_of).any(is_other);
             if !has_others {
-                for controller in controllers {
-                    // The next call removes a controller that stays.
-                    _ = blocking(move || fs::write(controller.join("delete_controller"), "1")).await;
-                }
+                disconnect(controllers).await;
             }
         }
         Ok(export.is_some())
@@ -221,6 +218,13 @@ impl Initiator {
                     "choose another name with --host, or delete that host with xsan-cli nvme host delete",
                 ));
             }
+            Err(error) if error.code() == Code::Denied => {
+                return Err(MapError::Host {
+                    code: Code::Denied,
+                    problem: format!("these credentials may not add the NVMe host {}", self.name),
+                    remedy: "as a tenant, give a name with your prefix in --host; else use the credentials of an operator",
+                });
+            }
             added => drop(added?),
         }
         Ok(self.name.clone())
@@ -241,6 +245,12 @@ impl Initiator {
         host: &NvmeHost,
         uuid: &str,
     ) -> Result<(PathBuf, Vec<String>), MapError> {
+        // These are from before the host was added again. The kernel would count them as paths, until they are refused.
+        let is_refused = |controller: &PathBuf| {
+            !host.secret.is_empty()
+                && line(controller.join("dhchap_secret")).is_some_and(|old| old != host.secret)
+        };
+        disconnect(self.controllers(&status.subsystem).into_iter().filter(is_refused).collect()).await;
         let mut missing = Vec::new();
         for portal in &status.portals {
             let options = self.options(portal, &status.subsystem, host);
@@ -265,10 +275,30 @@ impl Initiator {
                 "see xsan-cli health, dmesg here, and the logs of these nodes; a secure cluster must allow this host's network",
             ));
         }
+        self.end_former_paths(status).await;
         let late = || {
             unusable("its device has not appeared", "see xsan-cli health and dmesg, and repeat the command")
         };
         Ok((wait_for(|| device_with(uuid).filter(|device| device.exists())).await.ok_or_else(late)?, missing))
+    }
+
+    /// Ends the lost paths to nodes that the host should not use any more, such as removed ones.
+    async fn end_former_paths(&self, status: &NvmeHostStatus) {
+        let is_live =
+            |controller: &PathBuf| line(controller.join("state")).is_some_and(|state| state == "live");
+        let is_offered = |controller: &PathBuf| {
+            let address = line(controller.join("address")).unwrap_or_default();
+            let has = |part: String| address.split(',').any(|found| found == part);
+            status
+                .portals
+                .iter()
+                .any(|one| has(format!("traddr={}", one.address)) && has(format!("trsvcid={}", one.port)))
+        };
+        let (live, mut lost): (Vec<_>, Vec<_>) =
+            self.controllers(&status.subsystem).into_iter().partition(is_live);
+        // The devices would go with their last path.
+        lost.retain(|controller| !live.is_empty() && !is_offered(controller));
+        disconnect(lost).await;
     }
 
     /// The kernel tries a lost path each second, for ever. Digests guard the data on its way.
@@ -286,6 +316,13 @@ impl Initiator {
             self.id,
             String::from_iter(secrets)
         )
+    }
+}
+
+async fn disconnect(controllers: Vec<PathBuf>) {
+    for controller in controllers {
+        // The next call removes a controller that stays.
+        _ = blocking(move || fs::write(controller.join("delete_controller"), "1")).await;
     }
 }
 

@@ -154,7 +154,7 @@ errors! {
     303 OutOfRange          Never   "the request reaches beyond the end of the volume" "use only offsets within the size of the volume";
     304 VolumeNotFound      Never   "no volume has this name" "find the volume with xsan-cli volume list";
     305 VolumeExists        Never   "a volume with this name already exists" "choose another name";
-    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that the message names, or end its NVMe exports; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
+    306 VolumeAttached      Never   "a client has the volume open" "close the volume at the nodes that have it open, or end its NVMe exports; xsan-cli volume info shows both; if a node is down, or a client has ended without closing the volume, run xsan-cli volume takeover";
     307 Fenced              Never   "another client has taken over the volume, or a newer session of the same client has replaced this session" "connect again, after a check that no other client still needs the volume";
     308 FrameInvalid        Never   "a message between two programs is malformed" "upgrade the older program; if the releases are equal, check the network";
     // Number 309 was `AuthFailed`. It stays unused.

@@ -29,6 +29,7 @@ pub mod status {
     pub const INVALID_HOST: u16 = 0x184;
     pub const AUTHENTICATION_REQUIRED: u16 = 0x191;
     pub const WRITE_FAULT: u16 = 0x280;
+    pub const REPEAT: u16 = 0x300;
     pub const INACCESSIBLE: u16 = 0x302;
 }
 

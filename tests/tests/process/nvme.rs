@@ -388,4 +388,11 @@ fn a_full_cluster_and_the_limits_of_a_volume_hold_for_hosts() {
         let mut counters = nodes.iter().flat_map(|node| &node.volumes).flat_map(|volume| &volume.counters);
         counters.any(|counter| counter.name == "limited_us" && counter.value > 0)
     });
+    // These would take 30 s, after which Linux resets the path.
+    cluster.run("volume qos large --rate-max 1MiB").unwrap();
+    (0..30).for_each(|_| controller.io.send(ranged(2, id, 0, MIB), &[], MIB).unwrap());
+    let mut ends = Vec::from_iter((0..30).map(|_| status_of(controller.io.finish(&[]))));
+    ends.sort_unstable();
+    ends.dedup();
+    assert_eq!(ends, [Some(0), Some(status::REPEAT)]);
 }

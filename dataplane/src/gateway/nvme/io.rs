@@ -36,6 +36,9 @@ const RANGE_BYTES: usize = 16;
 /// Interval of the looks at the map while a command waits for its path.
 pub(super) const MAP_CHECKED: Duration = Duration::from_millis(2);
 
+/// A command goes back to its host after it has waited this long for a limit. After 30 s, Linux would reset the path.
+const LIMIT_WAIT: Duration = Duration::from_secs(10);
+
 /// The data of a command.
 pub(super) enum Payload {
     /// It came with the command, and is in a buffer already.
@@ -230,7 +233,7 @@ impl Queue {
             Err(Stop::Failed(status)) => (Err(status), Data::None),
             Err(Stop::Ended) => return,
         };
-        if outcome.is_err() {
+        if outcome.is_err_and(|status| status != Status::REPEAT) {
             counters.failed_requests.fetch_add(1, Relaxed);
         }
         if !matches!(data, Data::Segments(_)) {
@@ -266,7 +269,9 @@ impl Queue {
             used.namespace.state().on_change(path.lost_in);
         }
         if let Some(bytes) = bytes.filter(|_| path.has_limits) {
-            used.throttle.wait(&self.shared.volumes, used.volume, bytes as u64, || self.has_ended()).await;
+            let limit =
+                used.throttle.wait(&self.shared.volumes, used.volume, bytes as u64, || self.has_ended());
+            monoio::time::timeout(LIMIT_WAIT, limit).await.map_err(|_| Status::REPEAT)?;
             path = self.path(&used, needs).await?;
         }
         let _begun = self.begin();

@@ -282,6 +282,8 @@ impl Status {
     pub const AUTHENTICATION_REQUIRED: Self = Self::lasting(0x191);
     pub const WRITE_FAULT: Self = Self::lasting(0x280);
     pub const UNRECOVERED_READ: Self = Self::lasting(0x281);
+    /// An internal error of the path. Linux sends the command again, any number of times.
+    pub const REPEAT: Self = Self::passing(0x300);
     pub const INACCESSIBLE: Self = Self::passing(0x302);
 
     /// The host may repeat the command.

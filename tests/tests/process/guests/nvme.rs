@@ -73,3 +73,16 @@ fn writes_that_a_proxy_delays_across_a_failover_cause_no_wrong_byte() {
     println!("the longest stall: {longest:.1} s");
     assert!(longest <= STALL_SECONDS_MAX, "{longest} s");
 }
+
+#[test]
+fn a_mapped_volume_outlasts_the_removal_of_its_node() {
+    let (mut cluster, mut guest, _) = start();
+    guest.run("xsan-cli volume map vm --host web").unwrap();
+    begin_load(&mut guest);
+    let index = active_node(&cluster);
+    cluster.add_nodes(1).unwrap();
+    cluster.run(&format!("node remove {} --yes --wait", cluster.node(index).name)).unwrap();
+    wait_for_writes(&mut guest);
+    guest.wait("xsan-cli volume map vm --host web && [ \"$(cat /sys/class/nvme/*/state | xargs)\" = 'live live live' ]").unwrap();
+    end_load(&mut guest);
+}

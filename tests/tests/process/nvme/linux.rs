@@ -20,7 +20,9 @@ pub const DEVICE: &str = "$(lsblk -dnpo NAME | grep nvme)";
 
 /// Returns the cluster with the volume `vm`, the guest as host `web`, and the command that connects it.
 pub fn start() -> (Cluster, Host, String) {
-    let cluster = Cluster::start_switched(3, NodeOptions::small(), 1).unwrap();
+    // The switch has room for a successor.
+    let mut cluster = Cluster::prepare_switched(4, NodeOptions::small(), 1).unwrap();
+    cluster.add_nodes(3).unwrap();
     let mut guest = Host::start(&cluster).unwrap();
     guest
         .run(&format!(
@@ -111,10 +113,18 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
     guest
         .run(&format!("echo last > /mnt/b && {script} disconnect && ! ls /sys/class/nvme/*/subsysnqn"))
         .unwrap();
-    guest.run("! findmnt /mnt && mount $(xsan-cli volume map vm) /mnt && grep last /mnt/b").unwrap();
+    guest.run("mkdir -p /etc/xsan; echo 'xsan-cli volume map vm' > /etc/xsan/nvme-connect").unwrap();
+    guest
+        .run(&format!("! findmnt /mnt && {script} connect && mount {DEVICE} /mnt && grep last /mnt/b"))
+        .unwrap();
     let refusal = guest.try_run(&format!("umount /mnt && xsan-cli volume unmap vm 7<>{DEVICE}")).unwrap().1;
     assert!(refusal.contains("is in use by process"), "{refusal}");
-    guest.run("xsan-cli volume unmap vm").unwrap();
+    guest
+        .run(
+            "xsan-cli nvme unexport vm --host web && xsan-cli nvme host delete web && xsan-cli volume map vm",
+        )
+        .unwrap();
+    guest.run("[ $(cat /sys/class/nvme/*/state | grep -c live) = 3 ] && xsan-cli volume unmap vm").unwrap();
     stage(&cluster, &mut guest);
 }
 
