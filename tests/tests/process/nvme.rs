@@ -145,9 +145,10 @@ fn a_volume_without_storage_does_not_stall_the_others_of_its_host() {
     drop(standby);
     // It ends once the groups go on without the node.
     controller.io.write(id, 0, &vec![1; MIB]).and_then(|()| controller.io.flush(id)).unwrap();
-    (0..30).for_each(|index| controller.io.send(ranged(2, stuck, index << 20, MIB), &[], MIB).unwrap());
-    controller.io.write(id, 0, &vec![2; MIB]).unwrap();
-    assert!(controller.io.read(id, 0, MIB).unwrap() == vec![2; MIB]);
+    let data = vec![2; MIB];
+    (0..30).for_each(|index| controller.io.send(ranged(1, stuck, index << 20, MIB), &data, 0).unwrap());
+    controller.io.write(id, 0, &data).unwrap();
+    assert!(controller.io.read(id, 0, MIB).unwrap() == data);
 }
 
 #[test]

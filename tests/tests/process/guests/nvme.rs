@@ -49,7 +49,7 @@ fn writes_that_a_proxy_delays_across_a_failover_cause_no_wrong_byte() {
     let (cluster, mut guest, connect) = start();
     let subsystem =
         cluster.cli_json(&["nvme", "host", "show", "web"]).unwrap()["subsystem"].as_str().unwrap().to_owned();
-    let options = connect.split_once(" -q ").unwrap().1;
+    let options = connect.rsplit_once(" -q ").unwrap().1;
     let proxies =
         [0, 1, 2].map(|index| Proxy::start([127, 0, 0, 1].into(), gateway(&cluster, index)).unwrap());
     for proxy in &proxies {

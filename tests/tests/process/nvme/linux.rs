@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 
+use serde_json::Value;
 use tonic::transport::Endpoint;
 use xsan_csi::proto::controller_client::ControllerClient;
 use xsan_csi::proto::node_client::NodeClient;
@@ -54,7 +55,8 @@ pub fn begin_load(guest: &mut Host) {
     guest.run(&format!("mkfs.ext4 -q {DEVICE} && mount {DEVICE} /mnt")).unwrap();
     let fio = "fio --name=a --filename=/mnt/a --size=8m --io_size=400m --rw=randrw --bsrange=4k-256k --ioengine=libaio --direct=1 \
         --iodepth=8 --fsync=16 --verify=crc32c --verify_backlog=32 --verify_fatal=1 --rate=2m,2m --runtime=10 --time_based \
-        --output-format=json --output=/run/fio-$SECONDS.json";
+        --eta=never --output-format=json --output=/run/fio-$SECONDS.json \
+        --name=flushes --filename=/mnt/f --size=1m --rw=write --fsync=1 --thinktime=100ms --runtime=10 --time_based";
     guest.run(&format!("(until [ -e /run/stop ]; do {fio} || exit; done) & load=$!")).unwrap();
     wait_for_writes(guest);
 }
@@ -74,10 +76,14 @@ pub fn end_load(guest: &mut Host) -> f64 {
             ": > /run/stop; wait $load && umount /mnt && e2fsck -fn {DEVICE} && ! dmesg | grep 'I/O error'"
         ))
         .unwrap();
-    let longest = guest
-        .run("grep -hA2 '\"lat_ns\"' /run/fio-*.json | grep max | tr -dc '0-9\\n' | sort -n | tail -n 1")
-        .unwrap();
-    longest.parse::<f64>().unwrap() / 1e9
+    let reports = guest.run("cat /run/fio-*.json | tr -d ' \\n'").unwrap();
+    let of_report = |report: Value| {
+        let longest = |job: usize, kind: &str| report["jobs"][job][kind]["lat_ns"]["max"].as_f64().unwrap();
+        // With libaio, fio can report a flush that is longer than its whole run. So the second job times those.
+        [(0, "read"), (0, "write"), (1, "write"), (1, "sync")].map(|(job, kind)| longest(job, kind) / 1e9)
+    };
+    let reports = serde_json::Deserializer::from_str(&reports).into_iter().map(Result::unwrap);
+    reports.flat_map(of_report).reduce(f64::max).unwrap()
 }
 
 pub fn grow(cluster: &Cluster, guest: &mut Host) {
