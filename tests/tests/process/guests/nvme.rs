@@ -5,7 +5,7 @@ use xsan_tests::cluster::node::Part;
 use xsan_tests::faults::proxy::Proxy;
 use xsan_tests::load::nvme::gateway;
 
-use crate::nvme::linux::{active_node, begin_load, end_load, grow, start, wait_for_writes};
+use crate::nvme::linux::{DEVICE, active_node, begin_load, end_load, grow, start, wait_for_writes};
 
 const STALL_SECONDS_MAX: f64 = 10.0;
 
@@ -85,4 +85,20 @@ fn a_mapped_volume_outlasts_the_removal_of_its_node() {
     wait_for_writes(&mut guest);
     guest.wait("xsan-cli volume map vm --host web && [ \"$(cat /sys/class/nvme/*/state | xargs)\" = 'live live live' ]").unwrap();
     end_load(&mut guest);
+}
+
+#[test]
+fn after_a_power_failure_of_all_nodes_only_a_new_device_can_flush() {
+    let (mut cluster, mut guest, _) = start();
+    guest.run("xsan-cli volume map vm --host web").unwrap();
+    let write = format!("dd if=/dev/urandom of={DEVICE} bs=4k count=1 seek=1 oflag=direct");
+    guest.run(&write).unwrap();
+    cluster.kill_all().unwrap();
+    (0..3).for_each(|index| cluster.node_mut(index).start_after_boot().unwrap());
+    // Like udev, this reads the start of the old device.
+    guest.run(&format!("dd if={DEVICE} of=/dev/null bs=4k count=1 iflag=direct && ! sync {DEVICE}")).unwrap();
+    cluster.wait_finding("WRITES_LOST", "vm", true).unwrap();
+    guest.run("nvme disconnect-all && xsan-cli volume map vm --host web").unwrap();
+    guest.run(&format!("{write} && sync {DEVICE}")).unwrap();
+    cluster.wait_finding("WRITES_LOST", "vm", false).unwrap();
 }
