@@ -66,15 +66,16 @@ pub fn nvme(cluster: &Cluster) -> Result<()> {
     const CONNECTIONS: u16 = 4;
     cluster.create_volume("disk", &BYTES.to_string(), 3)?;
     cluster.fill(0, "disk", BYTES as usize, 1)?;
-    let host = Identity::add(cluster, "host")?;
-    let (id, address) = (host.export(cluster, "disk")?, gateway(cluster, 0));
+    let address = gateway(cluster, 0);
     println!(
         "\n4 KiB over TCP: µs of CPU time of all nodes for each read and each write, with 1 and {CONNECTIONS} connections"
     );
-    let measured = in_turns(9, &[None, Some(false), Some(true)], |digests| {
-        let (mut connections, mut _admin): (Vec<Connection>, _) = (Vec::new(), None);
-        if let Some(has_digests) = *digests {
-            let host = Identity { has_digests, ..host.clone() };
+    let (mut clients, mut admins) = (Vec::new(), Vec::new());
+    for digests in [None, Some(false), Some(true)] {
+        let mut connections: Vec<Connection> = Vec::new();
+        if let Some(has_digests) = digests {
+            let host = Identity { has_digests, ..Identity::add(cluster, &format!("digests-{has_digests}"))? };
+            let id = host.export(cluster, "disk")?;
             let Controller { admin, io, id: controller } = Controller::active(address, &host)?;
             let others =
                 (2..=CONNECTIONS).map(|queue| Ok(Queue::connect(address, &host, queue, controller)?.0));
@@ -87,7 +88,7 @@ pub fn nvme(cluster: &Cluster) -> Result<()> {
                     }?)
                 }));
             }
-            _admin = Some(admin);
+            admins.push(admin);
         } else {
             for _ in 0..CONNECTIONS {
                 let mut client = cluster.connect(0, "disk")?;
@@ -100,7 +101,10 @@ pub fn nvme(cluster: &Cluster) -> Result<()> {
                 }));
             }
         }
-        let mut cost = |writes, count: usize| cpu_us(cluster, &mut connections[..count], writes);
+        clients.push(connections);
+    }
+    let measured = in_turns(5, &[0, 1, 2], |client: &usize| {
+        let mut cost = |writes, count: usize| cpu_us(cluster, &mut clients[*client][..count], writes);
         Ok([
             cost(false, 1)?,
             cost(false, CONNECTIONS.into())?,
