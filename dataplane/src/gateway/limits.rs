@@ -70,18 +70,15 @@ impl Throttle {
         bytes: u64,
         is_stopping: impl Fn() -> bool,
     ) {
-        let mut since_ns = None;
+        let mut waiting = None;
         while let Some(Present { limits, .. }) = volumes.present(volume)
             && limits != Limits::default()
             && !is_stopping()
         {
             let now_ns = os::boottime_ns();
             let Err(wait_ns) = self.admit(&limits, now_ns, bytes) else { break };
-            since_ns.get_or_insert(now_ns);
+            waiting.get_or_insert_with(|| Waiting { volumes, volume, since_ns: now_ns });
             monoio::time::sleep(Duration::from_nanos(wait_ns).min(LIMITS_CHECKED)).await;
-        }
-        if let Some(since_ns) = since_ns {
-            volumes.observe_limited(volume, os::boottime_ns() - since_ns);
         }
     }
 
@@ -95,6 +92,19 @@ impl Throttle {
         self.operations.pay(limits.iops_max, now_ns, 1);
         self.bytes.pay(limits.rate_max, now_ns, bytes);
         Ok(())
+    }
+}
+
+/// Counts a wait when it ends, also if its request gives up.
+struct Waiting<'a, V: Volumes> {
+    volumes: &'a V,
+    volume: VolumeId,
+    since_ns: u64,
+}
+
+impl<V: Volumes> Drop for Waiting<'_, V> {
+    fn drop(&mut self) {
+        self.volumes.observe_limited(self.volume, os::boottime_ns() - self.since_ns);
     }
 }
 
