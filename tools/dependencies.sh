@@ -16,6 +16,8 @@ dependencies_archive() {
 restore_dependencies() {
     local archive
     archive=$(dependencies_archive) || return 0
+    # The archive of other versions still has most crates.
+    if [ ! -e "$archive" ]; then archive=$(compgen -G "${archive%/*}/dependencies-*.tar" | head -n 1) || true; fi
     if [ -e target/debug/deps ] || [ ! -e "$archive" ]; then return; fi
     mkdir -p target
     if tar -x --no-same-owner -f "$archive" -C target; then
