@@ -6,15 +6,20 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs};
 
-const WITH_SECRETS: [&str; 9] = [
+const WITH_SECRETS: [&str; 14] = [
     "AccessKey",
     "AddNvmeHostRequest",
+    "AddPeerRequest",
+    "BackupPlan",
     "BeatKey",
     "CreateKeyRequest",
+    "CreatePeerTokenReply",
     "CreateTokenReply",
     "FetchAuthorityReply",
     "JoinRequest",
     "NvmeHost",
+    "PairRequest",
+    "PeerToken",
     "Webhook",
 ];
 
@@ -39,6 +44,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".xsan.v1.GetObjectReply.data")
         .bytes(".xsan.v1.PutFileRequest.data")
         .bytes(".xsan.v1.GetFileReply.data")
+        .boxed(".xsan.v1.Command.body.change_mirror")
+        .boxed(".xsan.v1.Command.body.change_backup")
         // Their own forms leave out the secrets.
         .skip_debug(WITH_SECRETS.map(|name| format!(".xsan.v1.{name}")))
         .compile_fds(descriptors)?;

@@ -4,6 +4,7 @@ mod callgrind;
 mod costs;
 mod limits;
 mod many;
+mod mirrors;
 mod polling;
 mod rebuild;
 mod scrapes;
@@ -33,6 +34,7 @@ enum Case {
     Copies,
     Nvme,
     Rebuild,
+    Mirrors,
 }
 
 #[derive(Args)]
@@ -40,7 +42,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild"
+        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -70,6 +72,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Copies => ways::copies(&nodes::start("2GiB")?),
         Case::Nvme => ways::nvme(&nodes::start("2GiB")?),
         Case::Rebuild => rebuild::run(&mut nodes::start("4GiB")?),
+        Case::Mirrors => mirrors::run(),
         Case::Ext4 => taking::file_system(&nodes::start("2GiB")?),
     })
 }

@@ -10,6 +10,7 @@
 
 mod buckets;
 mod hosts;
+mod mirrors;
 mod nodes;
 mod nvme;
 mod security;

@@ -265,11 +265,16 @@ impl Disk {
 
     /// Opens a volume or snapshot at the Unix socket of this host's node.
     pub async fn open_here(socket: &Path, name: &str) -> Result<Self, DiskError> {
+        Self::open_here_since(socket, name, None).await
+    }
+
+    /// Like [`Disk::open_here`]. With `since`, extents also show what may have changed since that snapshot.
+    pub async fn open_here_since(socket: &Path, name: &str, since: Option<&str>) -> Result<Self, DiskError> {
         let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
         let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let (mut reader, mut writer) = stream.into_split();
         greet(&mut reader, &mut writer).await?;
-        Self::start(Box::new(reader), Box::new(writer), name, None).await
+        Self::start(Box::new(reader), Box::new(writer), name, since).await
     }
 
     async fn start(
@@ -420,7 +425,7 @@ impl Disk {
     }
 
     /// Tells the gateway that the volume is closed, also for all clones. That ends error 364.
-    pub(crate) async fn disconnect(&self) {
+    pub async fn disconnect(&self) {
         let send = async {
             let writer = Arc::clone(&self.connection.writer).lock_owned().await;
             send::whole(writer, &header(DISCONNECT, 0, 0).encode(0), &[]).await

@@ -26,5 +26,5 @@ pub use files::{Exact, FileChange, FileDownload, Listing, Piece, Pieces, PutFile
 pub use objects::{
     Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
 };
-pub use volume::{ChangedExtents, OpenVolume, VolumeError, booted_node};
+pub use volume::{ChangedExtents, OpenVolume, Readable, VolumeError, booted_node};
 pub use xsan_trust::{Credentials, CredentialsError, Dialer};

@@ -21,6 +21,7 @@ pub mod health;
 pub mod history;
 pub mod libvirt;
 pub mod load;
+pub mod mirror;
 pub mod network;
 pub mod node;
 pub mod nvme;

@@ -23,7 +23,7 @@ use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::control::ControlClient;
 use crate::disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
-pub use changes::ChangedExtents;
+pub use changes::{ChangedExtents, Readable};
 use connect::{Connector, RECONNECT_WAIT};
 pub use error::VolumeError;
 use link::Link;

@@ -5,6 +5,7 @@
 //! Knows no code of the data plane. It reaches the data process through the link socket and the map.
 
 pub mod api;
+pub mod asked_peers;
 pub mod clock;
 pub mod controller;
 pub mod data_process;

@@ -38,6 +38,7 @@ use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
 use crate::api::internal::Internal;
 use crate::api::local;
 use crate::api::meta;
+use crate::api::mirrors;
 use crate::api::schedule;
 use crate::api::security::confirm_roster;
 use crate::controller::{Controller, Leader};
@@ -340,6 +341,7 @@ impl ControlNode {
             progress: Default::default(),
             history: Default::default(),
             problems: Default::default(),
+            asked_peers: Default::default(),
             last_backup: LastBackup::load(&settings.control_dir()),
             page: Default::default(),
             log_file: settings.log_file.clone(),
@@ -591,6 +593,7 @@ fn spawn_tasks(
     tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(History::keep(context.clone()));
     tasks.spawn(schedule::run(context.clone()));
+    tasks.spawn(mirrors::run(context.clone()));
     tasks.spawn(web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
@@ -605,6 +608,7 @@ fn spawn_tasks(
         record: record.clone(),
         guests: context.guests.clone(),
         probes: context.probes.clone(),
+        asked_peers: context.asked_peers.clone(),
     };
     if settings.established {
         tasks.spawn(record.clone().confirm(context.handle.clone(), context.channels.clone()));

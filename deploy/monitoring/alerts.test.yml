@@ -140,6 +140,20 @@ tests:
             exp_annotations:
               summary: "One in a hundred writes through node a takes more than half a second."
               description: "xsan-cli top shows the volumes, and xsan-debug why the reason."
+  - name: a mirror gets no further point
+    interval: 1m
+    input_series:
+      - {series: 'xsan_mirror_point_age_seconds{cluster="c", mirror="db", peer="b"}', values: 0+60x30}
+      - {series: 'xsan_mirror_late_after_seconds{cluster="c", mirror="db", peer="b"}', values: 900x30}
+    alert_rule_test:
+      - {alertname: XsanMirrorLate, eval_time: 14m}
+      - alertname: XsanMirrorLate
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {cluster: "c", mirror: "db", peer: "b", severity: warning}
+            exp_annotations:
+              summary: "Mirror db of cluster c has no recent point at its standby."
+              description: "A failover would lose more than planned. xsan-cli mirror status names the reason."
   - name: a restart ends before the alert
     interval: 1m
     input_series:

@@ -75,6 +75,13 @@ groups:
         annotations:
           summary: "One in a hundred writes through node {{ $labels.node }} takes more than half a second."
           description: "xsan-cli top shows the volumes, and xsan-debug why the reason."
+      - alert: XsanMirrorLate
+        expr: min by (cluster, mirror, peer) (xsan_mirror_point_age_seconds - xsan_mirror_late_after_seconds) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} of cluster {{ $labels.cluster }} has no recent point at its standby."
+          description: "A failover would lose more than planned. xsan-cli mirror status names the reason."
       - alert: XsanScrapeFailing
         expr: up{job="xsan"} == 0
         for: 5m

@@ -1,18 +1,21 @@
 //! `xsan-meta`: the gateway of a node, and the services of the object stores that Raft has appointed it to.
 //!
-//! `xsan-node` starts it once the cluster has a bucket or a key. It keeps nothing on this host.
+//! `xsan-node` starts it once the cluster has a bucket, a key, a peer or a schedule of backups. It keeps nothing on this host.
 //!
 //! - `host` starts and stops services by the catalog. `runner` drives one, on `volume` and `database`.
 //! - `api` serves the SDK, and `xsan_s3` serves S3. Both use the gateway.
+//! - `work` carries out the transfers of mirrors and the scheduled backups. `points` serves the workers of peers.
 
 mod api;
 mod database;
 mod host;
 mod notifier;
+mod points;
 mod problems;
 mod runner;
 mod stats;
 mod volume;
+mod work;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -34,6 +37,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProcess;
 use xsan_protocol::proto::files_server::FilesServer;
 use xsan_protocol::proto::objects_server::ObjectsServer;
+use xsan_protocol::proto::points_server::PointsServer;
 use xsan_trust::audit::Audit;
 use xsan_trust::listen::Listeners;
 use xsan_trust::{Guard, Trust, certificates, listen};
@@ -106,7 +110,10 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     let gateway =
         Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _), Arc::new(NbdSocket(nbd_socket)));
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
+    let surroundings = work::Surroundings::new(&config, &guard.trust)?;
+    tokio::spawn(work::follow(surroundings.clone(), run));
     let parts = Parts {
+        surroundings,
         config,
         guard,
         gateway: gateway.clone(),
@@ -153,6 +160,7 @@ async fn keep_reporting(link: Link, mut process: watch::Receiver<MetaProcess>, p
 /// The things that both servers need.
 #[derive(Clone)]
 struct Parts {
+    surroundings: work::Surroundings,
     config: NodeConfig,
     guard: Guard,
     gateway: Gateway,
@@ -192,6 +200,7 @@ impl Parts {
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
             .layer(self.guard)
+            .add_service(PointsServer::new(points::Server(self.surroundings)))
             .add_service(FilesServer::new(api.clone()))
             .add_service(ObjectsServer::new(api))
             .add_service(StoresServer::new(host::Peers(host)));

@@ -88,6 +88,8 @@ errors! {
     28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
     29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
     30  SourceUnreadable    Never   "objects of the other S3 server cannot be read" "check its address, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then repeat the command, which skips the objects that it has copied";
+    31  PassphraseNeeded    Never   "the points are encrypted, and the passphrase is missing or is another one" "name the file with their passphrase in --key-file; to go on with another one or without, give --full";
+    32  PointNeeded         Never   "later points build on the point, or a restore reads it" "delete the later points too with --with-later, or wait for the restore";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
@@ -125,6 +127,8 @@ errors! {
     136 NodeUntrusted       Never   "the certificate of the node is not one of the cluster that the credentials belong to" "check the address and the clock of this host; else get new credentials with xsan-cli user export";
     137 CredentialsTooOld   Never   "a further rotation would end credentials that users still have" "as root on a node, run xsan-cli user export NAME --replace --out FILE for each of these users, or delete them";
     138 LinkBroken          Never   "a node cannot reach a port of another node with full-size packets" "open the ports in the firewalls, and give all hosts and switches the same MTU; then run xsan-cli network check";
+    139 PeerTokenInvalid    Never   "the token is damaged, used or expired, or is no token for a peer" "make a new one on the other cluster with xsan-cli peer token";
+    140 PeerSilent          Never   "the other cluster does not answer, or does not know this one" "check the network with xsan-cli peer list; if that site is lost, use xsan-cli mirror promote --force";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
     201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device with --force-format PATH at the start of the node, or with that option of xsan-cli device add; all data on the device that the message names is then lost";
@@ -235,6 +239,10 @@ errors! {
     390 FileDenied          Never   "the owner, mode or ACL of the file or a directory above it does not allow it" "show them with xsan-cli file ls -l, and your uid with xsan-cli user list; their owner or an operator can change them";
     391 MapFailed           Never   "this host cannot get the volume as a block device, or cannot give it back" "remove the cause that the message names, then repeat the command";
     392 VolumeReserved      Never   "an NVMe host has a reservation on the volume, so other clients may only read it" "find the host with xsan-cli nvme list; release the reservation there, or end its export";
+    393 Standby             Never   "it belongs to a mirror, and this site is not the primary" "use it at the other site, try a copy with xsan-cli mirror test, or fail over with xsan-cli mirror promote";
+    394 Mirrored            Never   "a mirror needs it" "take a member out with xsan-cli mirror remove, or delete a point with xsan-cli mirror forget";
+    395 MirrorRefused       Never   "the state of the mirror does not allow it" "follow the message; xsan-cli mirror status shows the state of both sites";
+    396 PeerAwaited         Backoff "the cluster has just started, and asks the peer whether it has taken over the mirror" "try again; the wait ends with the peer's answer, or after a minute";
 }
 
 impl Code {

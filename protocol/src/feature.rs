@@ -112,6 +112,8 @@ impl FeatureLevel {
     pub const BUCKET_RULES: Self = Self::GUARDS;
     /// Volumes can be exported to NVMe hosts.
     pub const NVME: Self = Self::GUARDS;
+    /// The cluster has peers, mirrors and schedules of backups.
+    pub const MIRRORS: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

@@ -6,6 +6,7 @@
 //! - The cluster map, policies, and placement of replicas.
 //! - The catalog of object stores, file systems, buckets and keys.
 //! - The hosts and exports of NVMe.
+//! - The records of mirrors.
 //! - The kinds of files, and their names in messages.
 //! - The delays between retries.
 //!
@@ -26,6 +27,7 @@ pub mod ids;
 pub mod latency;
 pub mod limits;
 pub mod map;
+pub mod mirrors;
 pub mod mutation;
 pub mod nvme;
 pub mod objects;

@@ -92,6 +92,17 @@ pub const SIBLINGS_MAX: usize = 64;
 pub const NVME_HOSTS_MAX: usize = 1024;
 pub const NVME_CONTROLLERS_MAX: usize = 8;
 pub const NVME_NETWORKS_MAX: usize = 16;
+pub const PEERS_MAX: usize = 16;
+pub const MIRRORS_MAX: usize = 256;
+/// The volumes, file systems and object stores of one mirror.
+pub const MIRROR_MEMBERS_MAX: usize = 1024;
+pub const MIRROR_GUESTS_MAX: usize = 64;
+pub const GUEST_DEFINITION_BYTES_MAX: usize = 64 << 10;
+/// The highest value of `mirror set --keep`.
+pub const MIRROR_KEEP_MAX: u32 = 100;
+/// The newest points, the pinned ones, and those that clients or rejoins hold.
+pub const MIRROR_POINTS_MAX: usize = 256;
+pub const BACKUP_SCHEDULES_MAX: usize = 256;
 /// Maximum number of exports: of one volume, to one host, and in a cluster.
 pub const VOLUME_EXPORTS_MAX: usize = 32;
 pub const HOST_EXPORTS_MAX: usize = 1024;

@@ -48,6 +48,11 @@ macro_rules! mutations {
                 self as usize >= Self::AnsweredUnlogged as usize
             }
 
+            /// Whether the bug is in the decisions about mirrors, which have a simulator of their own.
+            pub const fn is_of_mirrors(self) -> bool {
+                self as usize >= Self::BaseDropped as usize && !self.is_of_services()
+            }
+
             /// Whether the bug shows only in a file system.
             pub const fn is_of_files(self) -> bool {
                 self as usize >= Self::DelegationIgnored as usize
@@ -145,6 +150,11 @@ mutations! {
     PrimariesStay: "a node is isolated although another primary would keep all clients",
     IsolatedStays: "an isolated node stays in the acting sets",
     LeaderStays: "a leader stays although another voter reaches more nodes",
+    BaseDropped: "the primary of a mirror drops its confirmed point before the peer has a newer one",
+    PointHalfVisible: "a standby commits a point before its last volume is copied",
+    PartialPromoted: "a forced failover keeps the writes of an unfinished transfer",
+    PromotedWithoutLast: "a planned failover promotes the standby without the last point",
+    ResumedUnasked: "a demoted site serves again although its peer may still be promoted",
     // All bugs from here on are in the service of object stores.
     AnsweredUnlogged: "the service of an object store answers before its log has the change",
     ServiceLeaseIgnored: "a service answers without a recent request to its volume that succeeded",

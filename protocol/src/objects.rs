@@ -240,7 +240,7 @@ impl Catalog {
 
     /// Whether a store has no content, and so may be removed. A file system stays until it is deleted.
     pub fn is_unused(&self, store: &ObjectStore) -> bool {
-        store.kind() == StoreKind::Objects && self.buckets_in(store.id).next().is_none()
+        store.kind() == StoreKind::Objects && !store.is_mirrored && self.buckets_in(store.id).next().is_none()
     }
 
     /// The xsan-meta of a node, if it can be appointed.
@@ -250,7 +250,7 @@ impl Catalog {
 
     /// Whether the nodes have to run xsan-meta.
     pub fn needs_processes(&self) -> bool {
-        !self.stores.is_empty() || !self.keys.is_empty()
+        !self.stores.is_empty() || !self.keys.is_empty() || self.has_peers || !self.backups.is_empty()
     }
 }
 

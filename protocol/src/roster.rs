@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::objects::is_internal;
-use crate::proto::{self, NodeKey, Rights, Role, Roster, SecurityStatus, Stage, User};
+use crate::proto::{self, NodeKey, Rights, Role, Roster, SecurityStatus, Site, Stage, User};
 
 /// The owner of files for tenants without a `uid`: `nobody`.
 pub const UID_DEFAULT: u32 = 65534;
@@ -17,6 +17,7 @@ impl Role {
             Self::Tenant => "tenant",
             Self::Operator => "operator",
             Self::Node => "node",
+            Self::Peer => "peer",
         }
     }
 }
@@ -41,7 +42,7 @@ impl Rights {
     /// Whether the volume, snapshot, bucket or file system is visible. The table of calls decides the rest.
     pub fn covers(&self, name: &str) -> bool {
         match self.role() {
-            Role::Stranger => false,
+            Role::Stranger | Role::Peer => false,
             Role::Tenant => name.starts_with(&self.prefix) && !is_internal(name),
             Role::Viewer | Role::Operator | Role::Node => true,
         }
@@ -87,6 +88,16 @@ impl Roster {
         self.users.iter().find(|user| user.keys.iter().any(|known| known.key == key))
     }
 
+    /// The peer with this name.
+    pub fn peer(&self, name: &str) -> Option<&Site> {
+        self.peers.iter().find(|peer| peer.name == name)
+    }
+
+    /// The peer that has a node with this key.
+    pub fn peer_with(&self, key: &str) -> Option<&Site> {
+        self.peers.iter().find(|peer| peer.nodes.iter().any(|node| node.key == key))
+    }
+
     /// The key of the authority. Empty: there is none yet.
     pub fn authority_key(&self) -> &str {
         self.authority.as_ref().map_or("", |authority| &authority.key)
@@ -117,11 +128,16 @@ macro_rules! without_secret {
 
 without_secret! {
     AddNvmeHostRequest { name, nqn, has_no_secret, networks, replaces }
+    AddPeerRequest { name, own_name, policy, replaces }
+    BackupPlan { name, volumes, repository, node, every_ms, keep }
     BeatKey { run }
     CreateKeyRequest { name, buckets, read_only }
+    CreatePeerTokenReply { expires_unix_ms }
     CreateTokenReply { expires_unix_ms }
     FetchAuthorityReply {}
     JoinRequest { name, address, control_port }
     NvmeHost { id, name, nqn, networks, controllers, active, volumes }
+    PairRequest { name }
+    PeerToken {}
     Webhook { name }
 }

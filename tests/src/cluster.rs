@@ -13,6 +13,7 @@ pub mod node;
 pub mod released;
 mod rest;
 pub mod secure;
+pub mod sites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

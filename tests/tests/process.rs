@@ -98,6 +98,8 @@ mod managers;
 mod memory;
 #[path = "process/metrics.rs"]
 mod metrics;
+#[path = "process/mirrors.rs"]
+mod mirrors;
 #[path = "process/moves.rs"]
 mod moves;
 #[path = "process/network.rs"]

@@ -65,6 +65,7 @@ const CRATES: &[(&str, &str, &[&str])] = &[
         "metadata",
         "xsan_meta",
         &[
+            "xsan_transfer",
             "xsan_protocol",
             "xsan_trust",
             "xsan_client",
@@ -106,7 +107,7 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["events"],
     &["data_process", "meta_process"],
     &["host"],
-    &["directories", "last_backup", "problems"],
+    &["asked_peers", "directories", "last_backup", "problems"],
     &["raft"],
     &["clock"],
 ];

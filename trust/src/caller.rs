@@ -44,6 +44,8 @@ pub struct Caller {
     pub user: Option<String>,
     /// Its number, if it has proved the key of a node.
     pub node: Option<u32>,
+    /// The name of its cluster, if it has proved the key of a peer's node.
+    pub peer: Option<String>,
 }
 
 impl Peer {
@@ -55,7 +57,8 @@ impl Peer {
     /// Looks the peer up. Until the cluster is secure, unknown peers have all rights.
     pub fn caller(&self, roster: &Roster) -> Caller {
         let from = self.address.map_or_else(|| "socket".to_owned(), |address| address.to_string());
-        let known = |who, rights| Caller { who, from: from.clone(), rights, user: None, node: None };
+        let known =
+            |who, rights| Caller { who, from: from.clone(), rights, user: None, node: None, peer: None };
         let unknown =
             |who| known(who, Rights::of(if roster.is_secure() { Role::Stranger } else { Role::Node }));
         let unknown_key = |key: &str| unknown(format!("key {key:.FINGERPRINT_SHOWN$}"));
@@ -69,7 +72,13 @@ impl Peer {
                     user: Some(user.name.clone()),
                     ..known(format!("user {}", user.name), user.rights.clone().unwrap_or_default())
                 },
-                (None, None) => unknown_key(key),
+                (None, None) => match roster.peer_with(key) {
+                    Some(peer) => Caller {
+                        peer: Some(peer.name.clone()),
+                        ..known(format!("peer {}", peer.name), Rights::of(Role::Peer))
+                    },
+                    None => unknown_key(key),
+                },
             },
             Proof::Pass { signer, name } => match roster.node_with(signer) {
                 Some(node) => known(format!("{name}@{}", node.name), Rights::of(Role::Operator)),

@@ -6,7 +6,7 @@ use xsan_protocol::proto::Role;
 
 use crate::caller::Caller;
 
-/// The callers of a call. A node may make every call.
+/// The callers of a call. A node may make every call but those of peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// Strangers too.
@@ -21,6 +21,8 @@ pub enum Need {
     Node,
     /// A node that has proved its key, even while the cluster is still open.
     NodeKey,
+    /// Only a node of another cluster. It may make no other call but those for anyone.
+    Peer,
 }
 
 /// One line of the table.
@@ -53,12 +55,15 @@ macro_rules! rules {
 rules! {
     Cluster {
         Anyone other: GetAuthority;
+        Anyone changes: Pair;
+        Peer other: ReadMirrors;
+        Peer changes: DemoteMirror;
         User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
             ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing
             MeasureStore ListNvmeHosts;
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
-            PlanStop CheckNetwork;
+            PlanStop CheckNetwork ListPeers ListMirrors ListBackupSchedules;
         Tenant other: ReportTask FlushSnapshot GetNvmeHost;
         Tenant changes: CreateVolume ResizeVolume DeleteVolume RenameVolume SetVolumeAccess TakeOverVolume
             CreateSnapshots DeleteSnapshot RollBackVolume CloneSnapshot FlattenVolume AcceptLoss
@@ -66,13 +71,14 @@ rules! {
             CreateFileSystem DeleteFileSystem CreateFileSnapshot DeleteFileSnapshot RollBackFileSystem
             AddNvmeHost DeleteNvmeHost ExportVolume UnexportVolume;
         Operator other: ListAudit ListApplicants GetPass UseFile LockFile ResizeFile SetPoolServer ReadLogs
-            ListWebhooks;
+            ListWebhooks GetMirrorGuest;
         Operator changes: LimitVolume SetVolumePolicy CreatePolicy ChangePolicy DeletePolicy SetStorePolicy
             ApplyPolicyChange
             ServePool DefinePool SetOvercommit SetFileOwner AttachDisk DetachDisk SnapshotGuest OpenVhost CloseVhost
             SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
             SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice
-            SetWebhook DeleteWebhook;
+            SetWebhook DeleteWebhook CreatePeerToken AddPeer ChangePeer DeletePeer CreateMirror ChangeMirror
+            PromoteMirror RejoinMirror DeleteMirror SetBackupSchedule RunBackupSchedule DeleteBackupSchedule;
     }
     Raft {
         Anyone changes: Join;
@@ -100,6 +106,12 @@ rules! {
     }
     Stores {
         Node other: Call LocateService;
+    }
+    Points {
+        Peer other: ReadPoint;
+    }
+    Work {
+        Node other: WatchWork LocatePoint MeasureRoom ReportTransfer ReportBackup;
     }
     MetaLink {
         Node other: WatchCatalog RefreshCatalog Resign FenceGateway AddBucket RemoveBucket OpenFileSnapshot
@@ -129,8 +141,9 @@ impl Rule {
     pub fn allows(&self, caller: &Caller) -> bool {
         match (self.need, caller.role()) {
             (Need::NodeKey, _) => caller.node.is_some(),
+            (Need::Peer, _) => caller.peer.is_some(),
             (Need::Anyone, _) | (_, Role::Node) => true,
-            (Need::Node, _) | (_, Role::Stranger) => false,
+            (Need::Node, _) | (_, Role::Stranger | Role::Peer) => false,
             (_, Role::Operator) | (Need::User, _) => true,
             (need, role) => {
                 matches!((need, role), (Need::Viewer, Role::Viewer) | (Need::Tenant, Role::Tenant))

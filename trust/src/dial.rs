@@ -32,6 +32,8 @@ pub enum Dialer {
     Tls(Arc<ClientConfig>),
     /// A node's process. It uses TLS once its cluster does, and recognises nodes by their keys.
     Node(Trust),
+    /// A node's process towards a node of another cluster, which must have this key.
+    Peer(Trust, String),
 }
 
 impl Dialer {
@@ -47,7 +49,7 @@ impl Dialer {
     pub fn uses_tls(&self) -> bool {
         match self {
             Self::Plain => false,
-            Self::Tls(_) => true,
+            Self::Tls(_) | Self::Peer(..) => true,
             Self::Node(trust) => trust.view().roster.dials_tls(),
         }
     }
@@ -58,6 +60,10 @@ impl Dialer {
         let (config, watch) = match self {
             Self::Plain => (None, None),
             Self::Tls(config) => (Some(Arc::clone(config)), None),
+            Self::Peer(trust, _) => {
+                let config = trust.view().client(&[tls::GRPC]);
+                (Some(config.ok_or_else(|| io::Error::other("this cluster is not secure"))?), None)
+            }
             Self::Node(trust) => {
                 (trust.view().client(&[tls::GRPC]), Some(trust.watch(tcp.as_raw_fd(), address)))
             }
@@ -69,6 +75,9 @@ impl Dialer {
         };
         let stream = TlsConnector::from(config).connect(tls::node_name(), socket).await?;
         let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
+        if matches!(self, Self::Peer(_, key) if peer.proof != Proof::Key(key.clone())) {
+            return Err(io::Error::other("the node at this address has another key"));
+        }
         let stream = Stream { io: Io::Tls(Box::new(stream.into())), peer: peer.clone() };
         if let (Self::Node(trust), Some(watch)) = (self, stream.watch()) {
             if trust.identify(&peer).node.is_none() {

@@ -2,10 +2,18 @@
 //!
 //! The new node recognises the cluster by the authority's fingerprint before it sends the secret.
 //! The roster has only the secret's SHA-256.
+//!
+//! A token for a peer admits one cluster: `xsanpeer1-DIGITS`. It names some nodes, with their keys.
 
-use crate::keys::{hex, is_fingerprint, random, sha256};
+use prost::Message;
+use xsan_protocol::checksum::crc32c;
+use xsan_protocol::proto::PeerToken;
+use xsan_protocol::proto::peer_token::Entrance;
+
+use crate::keys::{hex, is_fingerprint, random, sha256, unhex};
 
 const PREFIX: &str = "xsan1-";
+const PEER_PREFIX: &str = "xsanpeer1-";
 const SECRET_BYTES: usize = 16;
 
 /// A token. It has no `Debug`, so that no log shows the secret.
@@ -41,9 +49,34 @@ pub fn invitation_of(secret: &str) -> String {
     sha256(secret.as_bytes())
 }
 
+/// Makes a token for a peer. Returns its text, and the id of its invitation.
+pub fn new_for_peer(entrances: Vec<Entrance>) -> (String, String) {
+    let token = PeerToken { secret: random::<SECRET_BYTES>().to_vec(), entrances };
+    let bytes = token.encode_to_vec();
+    (format!("{PEER_PREFIX}{}{:08x}", hex(&bytes), crc32c(&bytes)), sha256(&token.secret))
+}
+
+/// Finds a token for a peer in a text, which may be the whole output of `peer token`.
+pub fn find_for_peer(text: &str) -> Option<PeerToken> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').find_map(|word| {
+        let bytes = unhex(word.strip_prefix(PEER_PREFIX)?)?;
+        let (bytes, sum) = bytes.split_last_chunk()?;
+        PeerToken::decode(bytes).ok().filter(|_| crc32c(bytes).to_be_bytes() == *sum)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_for_a_peer_is_found_only_whole() {
+        let entrances = vec![Entrance { key: vec![7; 32], addresses: vec!["10.0.0.1:8080".into()] }];
+        let (text, id) = new_for_peer(entrances.clone());
+        let found = find_for_peer(&format!("run: xsan-cli peer add NAME '{text}'\r\n")).expect("a token");
+        assert!((sha256(&found.secret), found.entrances) == (id, entrances));
+        assert!((0..text.len()).all(|length| find_for_peer(&text[..length]).is_none()));
+    }
 
     #[test]
     fn a_token_is_found_as_people_save_it() {

@@ -6,10 +6,47 @@ use std::ops::Range;
 use super::{OpenVolume, RANGE_MAX, VolumeError};
 use crate::disk::Extent;
 
+/// A volume or snapshot that is open for reads. Clones share its connection.
+pub trait Readable: Clone + Send + Sync + 'static {
+    /// The size when it was opened.
+    fn size_bytes(&self) -> u64;
+
+    /// See [`crate::Disk::read`].
+    fn read(&self, offset: u64, length: usize) -> impl Future<Output = Result<Vec<u8>, VolumeError>> + Send;
+
+    /// See [`crate::Disk::extents`].
+    fn extents(
+        &self,
+        offset: u64,
+        length: u32,
+    ) -> impl Future<Output = Result<Vec<Extent>, VolumeError>> + Send;
+
+    /// See [`crate::Disk::outline`].
+    fn outline(&self, offset: u64) -> impl Future<Output = Result<Vec<Extent>, VolumeError>> + Send;
+}
+
+impl Readable for OpenVolume {
+    fn size_bytes(&self) -> u64 {
+        self.size_bytes()
+    }
+
+    async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, VolumeError> {
+        self.read(offset, length).await
+    }
+
+    async fn extents(&self, offset: u64, length: u32) -> Result<Vec<Extent>, VolumeError> {
+        self.extents(offset, length).await
+    }
+
+    async fn outline(&self, offset: u64) -> Result<Vec<Extent>, VolumeError> {
+        self.outline(offset).await
+    }
+}
+
 /// The extents that may differ from the snapshot that a volume was opened with. Without one, they include all data.
 #[derive(Debug)]
-pub struct ChangedExtents<'a> {
-    volume: &'a OpenVolume,
+pub struct ChangedExtents<'a, V = OpenVolume> {
+    volume: &'a V,
     /// It begins behind `exact`.
     rest: Range<u64>,
     outline: VecDeque<Extent>,
@@ -19,11 +56,16 @@ pub struct ChangedExtents<'a> {
 impl OpenVolume {
     /// Returns the changed extents of a range, whose ends are multiples of 512.
     pub const fn changed_extents(&self, range: Range<u64>) -> ChangedExtents<'_> {
-        ChangedExtents { volume: self, rest: range, outline: VecDeque::new(), exact: VecDeque::new() }
+        ChangedExtents::new(self, range)
     }
 }
 
-impl ChangedExtents<'_> {
+impl<'a, V: Readable> ChangedExtents<'a, V> {
+    /// See [`OpenVolume::changed_extents`].
+    pub const fn new(volume: &'a V, range: Range<u64>) -> Self {
+        Self { volume, rest: range, outline: VecDeque::new(), exact: VecDeque::new() }
+    }
+
     /// Returns the next one, in the order of their offsets.
     pub async fn next(&mut self) -> Result<Option<Extent>, VolumeError> {
         loop {

@@ -87,7 +87,11 @@ impl Connector {
                 Err(error)
                     if matches!(
                         error.code(),
-                        Code::VolumeNotFound | Code::Fenced | Code::Denied | Code::CredentialsNeeded
+                        Code::VolumeNotFound
+                            | Code::Standby
+                            | Code::Fenced
+                            | Code::Denied
+                            | Code::CredentialsNeeded
                     ) =>
                 {
                     return Err(error);

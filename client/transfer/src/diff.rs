@@ -1,16 +1,13 @@
 //! Changes of a volume between two snapshots: listed, written to a file, and applied to a copy.
 
-use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use xsan_client::{
     Change, ChangesError, ChangesHead, ChangesWriter, ControlClient, DiskError, Extent, OpenVolume,
-    VolumeError,
 };
 use xsan_protocol::proto::{SnapshotStatus, TaskKind};
 
@@ -18,6 +15,7 @@ use crate::error::{About, TransferError};
 use crate::job::{self, Job, unblocked};
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor, Stage};
+use crate::pages::Differences;
 use crate::partial::Partial;
 use crate::writer::all_changes;
 
@@ -26,10 +24,8 @@ mod import;
 
 pub use import::{Difference, ImportOptions, Step, import};
 
-/// Bytes of one read.
-const PIECE: u64 = 1 << 20;
-/// Reads in flight.
-const PIECES: usize = 8;
+/// Changes that wait for the writer of their file.
+const CHANGES_QUEUED: usize = 16;
 
 /// Snapshots are named with or without their volume.
 #[derive(Clone, Debug, Default)]
@@ -147,7 +143,7 @@ pub async fn export(
                 (Some(partial), file)
             }
         };
-        let written = write_changes(&disk, &head, output, path, progress).await?;
+        let written = write_changes(client, (&disk, since.as_deref()), &head, output, path, progress).await?;
         disk.close().await;
         Ok((partial, written))
     };
@@ -168,15 +164,16 @@ fn check_absent(path: &Path) -> Result<(), TransferError> {
     }
 }
 
-/// Returns the bytes of data among the changes.
+/// Returns the bytes of data among the changes. `disk` was opened with the snapshot `since`.
 pub(crate) async fn write_changes(
-    disk: &OpenVolume,
+    client: &ControlClient,
+    (disk, since): (&OpenVolume, Option<&str>),
     head: &ChangesHead,
     output: impl Write + Send + 'static,
     path: &Path,
     progress: &Meter,
 ) -> Result<u64, TransferError> {
-    let (sender, mut receiver) = mpsc::channel::<Option<Change>>(1);
+    let (sender, mut receiver) = mpsc::channel::<Option<Change>>(CHANGES_QUEUED);
     let own_head = head.clone();
     // `None` ends the changes. Without it, the file gets no end, so that readers know that it is incomplete.
     let write = unblocked(move || {
@@ -188,7 +185,14 @@ pub(crate) async fn write_changes(
     });
     let write = async { of_file(path, write.await) };
     let read = async {
-        let written = read_changes(disk, head, &sender, progress).await?;
+        let base = match since {
+            Some(since) => Some(OpenVolume::open(client, since).await?),
+            None => None,
+        };
+        let written = read_changes((disk, base.as_ref()), &sender, progress).await?;
+        if let Some(base) = base {
+            base.close().await;
+        }
         // If the writer has ended, its error counts.
         let _ = sender.send(None).await;
         Ok(written)
@@ -198,54 +202,20 @@ pub(crate) async fn write_changes(
 
 /// Sends all changes in order. Returns the bytes of data among them.
 async fn read_changes(
-    disk: &OpenVolume,
-    head: &ChangesHead,
+    (disk, base): (&OpenVolume, Option<&OpenVolume>),
     sender: &mpsc::Sender<Option<Change>>,
     progress: &Meter,
 ) -> Result<u64, TransferError> {
-    let (mut extents, mut reads, mut written) = (all_changes(disk), VecDeque::new(), 0);
-    while let Some(extent) = extents.next().await? {
-        if !extent.is_data && head.from.is_empty() {
-            continue;
-        }
-        let (mut at, end) = (extent.offset, extent.offset + extent.length);
-        while at < end {
-            let length = if extent.is_data { (end - at).min(PIECE) } else { end - at };
-            let (reader, offset) = (disk.clone(), at);
-            reads.push_back(tokio::spawn(async move {
-                Ok(if extent.is_data {
-                    Change::Data { offset, data: reader.read(offset, length as usize).await? }
-                } else {
-                    Change::Zero { offset, length }
-                })
-            }));
-            at += length;
-            if reads.len() >= PIECES {
-                written +=
-                    pass_on(reads.pop_front().expect("there are some"), disk, sender, progress).await?;
+    let (mut differences, mut written) = (Differences::new(disk, base, 0..disk.size_bytes()), 0);
+    while let Some(batch) = differences.next().await? {
+        for change in batch.changes {
+            if let Change::Data { data, .. } = &change {
+                written += data.len() as u64;
             }
+            // If the writer has ended, its error counts.
+            let _ = sender.send(Some(change)).await;
         }
-    }
-    for read in reads {
-        written += pass_on(read, disk, sender, progress).await?;
+        progress.at(batch.end, Some(disk.size_bytes()));
     }
     Ok(written)
-}
-
-/// Waits for one read, and sends its change. Returns its bytes of data.
-async fn pass_on(
-    read: JoinHandle<Result<Change, VolumeError>>,
-    disk: &OpenVolume,
-    sender: &mpsc::Sender<Option<Change>>,
-    progress: &Meter,
-) -> Result<u64, TransferError> {
-    let change = read.await.map_err(|error| TransferError::System(error.into()))??;
-    let (offset, data_bytes) = match &change {
-        Change::Data { offset, data } => (*offset, data.len() as u64),
-        Change::Zero { offset, .. } => (*offset, 0),
-    };
-    progress.at(offset, Some(disk.size_bytes()));
-    // If the writer has ended, its error counts.
-    let _ = sender.send(Some(change)).await;
-    Ok(data_bytes)
 }

@@ -48,6 +48,9 @@ pub enum TransferError {
     Source { bucket: String, source: io::Error },
     #[error(transparent)]
     Image(#[from] ImageError),
+    /// The other cluster has broken the protocol.
+    #[error("the peer has sent an invalid piece: {what}")]
+    PieceInvalid { what: &'static str },
     /// A file with changes of a volume has a problem.
     #[error("{path}: {source}")]
     Changes { path: String, source: ChangesError },
@@ -114,6 +117,7 @@ impl TransferError {
             Self::Repository { source, .. } => source.code(),
             Self::Source { .. } => Code::SourceUnreadable,
             Self::Image(error) => error.code(),
+            Self::PieceInvalid { .. } => Code::FrameInvalid,
             Self::Changes { source: ChangesError::Io(error), .. } => match error.kind() {
                 io::ErrorKind::AlreadyExists => Code::AlreadyExists,
                 _ => Code::FileUnusable,
@@ -142,7 +146,11 @@ impl TransferError {
             Self::OtherBase { snapshot, .. } | Self::ChainBroken { snapshot, .. } => {
                 format!("snapshot {snapshot}")
             }
-            Self::Object(_) | Self::System(_) | Self::NotUpgraded { .. } | Self::Interrupted => String::new(),
+            Self::Object(_)
+            | Self::System(_)
+            | Self::NotUpgraded { .. }
+            | Self::PieceInvalid { .. }
+            | Self::Interrupted => String::new(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! - [`backup`] keeps incremental backups in a directory or an S3 bucket, and restores them.
 //! - [`image`] imports and exports disk images.
 //! - [`diff`] finds the changes between two snapshots, writes them to a file, and applies them to a copy.
+//! - [`mirror`] has both ends of the transfer of a point between two clusters, for xsan-meta.
 //! - [`sync`] copies a bucket from another S3 server.
 //!
 //! Each call takes a client of the SDK, a [`Monitor`] and its options. It returns a report or a [`TransferError`].
@@ -29,7 +30,7 @@
 //! let restored = backup::restore(&client, &monitor, options).await?;
 //! ```
 //!
-//! `tests/tests/process/library.rs` has a whole program. Used by xsan-cli. Needs a runtime of tokio.
+//! `tests/tests/process/library.rs` has a whole program. Used by xsan-cli and xsan-meta. Needs a runtime of tokio.
 //!
 //! Invariants
 //! - The crate uses no standard stream, signal or environment variable. They belong to the program.
@@ -45,7 +46,9 @@ mod http;
 pub mod image;
 mod job;
 mod location;
+pub mod mirror;
 mod monitor;
+mod pages;
 pub mod partial;
 mod properties;
 pub mod sync;

@@ -4,7 +4,11 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_protocol::map::{DataProcess, Durability, Store};
 use xsan_protocol::policy::Locality;
-use xsan_protocol::proto::{ErasureCode, PolicyChange};
+use xsan_protocol::proto::change_roster::{AddPeer, Change, OfferAuthority};
+use xsan_protocol::proto::{
+    Authority, ChangeRoster, ErasureCode, MetaProcess, NodeKey, PolicyChange, SecureClusterRequest, Site,
+    SiteNode, Stage,
+};
 
 use crate::state::ClusterState;
 use crate::state::command::{
@@ -69,6 +73,42 @@ pub fn coded(node_count: u32, data: u32, parity: u32) -> ClusterState {
     let new = NewVolume { policy: "bulk".into(), default_replica_count: 3, ..new_volume("vm", 0) };
     state.apply(&Command::CreateVolume(new.into()));
     state
+}
+
+/// A secure cluster of two nodes with xsan-meta, which has a peer with this name. Its volume `vm` has one replica.
+pub fn site(peer: &str) -> ClusterState {
+    let mut state = ClusterState::default();
+    for node in [1, 2] {
+        add_node(&mut state, node);
+        let address = "127.0.0.1:9001".to_owned();
+        state.apply(&Command::SetMetaProcess(MetaProcess { node, run: 1, address, ..Default::default() }));
+    }
+    state.apply(&Command::CreateVolume(NewVolume { group_count: 2, ..new_volume("vm", 1) }.into()));
+    add_peer(&mut state, peer);
+    state
+}
+
+/// Makes a cluster secure, and gives it a peer.
+pub fn add_peer(state: &mut ClusterState, peer: &str) {
+    let nodes = Vec::from_iter(state.map().nodes.keys().map(|node| node.0));
+    let enrol =
+        |node: &u32| Change::Enrol(NodeKey { node: *node, key: format!("{node:064}"), ..NodeKey::default() });
+    let authority = Some(Authority { key: "a".into(), ..Authority::default() });
+    let entrance =
+        SiteNode { key: "f".repeat(64), addresses: vec!["127.0.0.2".into()], ..SiteNode::default() };
+    let site = Some(Site { name: peer.into(), nodes: vec![entrance], ..Site::default() });
+    let mut changes =
+        vec![Change::Begin(SecureClusterRequest { nodes: nodes.clone(), ..Default::default() })];
+    changes.extend(nodes.iter().map(enrol).chain([
+        Change::Advance(Stage::Switching.into()),
+        Change::OfferAuthority(OfferAuthority { authority, replaces: String::new() }),
+        Change::AdoptAuthority("a".into()),
+        Change::Advance(Stage::Secure.into()),
+        Change::AddPeer(AddPeer { site, replaces: false }),
+    ]));
+    for change in changes {
+        state.apply(&Command::ChangeRoster(ChangeRoster { change: Some(change) }));
+    }
 }
 
 /// Gives the policy `bulk` this code.

@@ -11,8 +11,9 @@ use super::admitted::Call;
 use super::client_addresses::for_caller;
 use super::error::ApiError;
 use super::{
-    access, backup, buckets, cluster, devices, file_snapshots, guests, joins, locks, losses, network, nodes,
-    nvme, policy, pools, scrub, security, snapshot, stores, tasks, upgrade, users, vhost, volumes,
+    access, backup, backup_schedules, buckets, cluster, devices, file_snapshots, guests, joins, locks,
+    losses, mirrors, network, nodes, nvme, peers, policy, pools, scrub, security, snapshot, stores, tasks,
+    upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -197,6 +198,44 @@ calls! {
         => |node, r, by| nvme::export(node, by, r).await;
     unexport_volume(UnexportVolumeRequest) -> UnexportVolumeReply, needs NVME nvme::WHAT
         => |node, r| nvme::unexport(node, r).await;
+    create_peer_token(CreatePeerTokenRequest) -> CreatePeerTokenReply, needs MIRRORS peers::WHAT
+        => |node, r| peers::create_token(node, r.name).await;
+    add_peer(AddPeerRequest) -> PeerStatus, needs MIRRORS peers::WHAT
+        => |node, r| peers::add(node, r).await;
+    list_peers(ListPeersRequest) -> ListPeersReply
+        => |node, _| Ok(peers::list(node).await);
+    change_peer(ChangePeerRequest) -> PeerStatus, needs MIRRORS peers::WHAT
+        => |node, r| peers::change(node, r).await;
+    delete_peer(DeletePeerRequest) -> DeletePeerReply, needs MIRRORS peers::WHAT
+        => |node, r| peers::delete(node, r).await;
+    pair(PairRequest) -> ReadMirrorsReply, needs MIRRORS peers::WHAT
+        => |node, r, by| peers::pair(node, by, r).await;
+    read_mirrors(ReadMirrorsRequest) -> ReadMirrorsReply
+        => |node, _, by| peers::read_mirrors(node, &by.caller).await;
+    demote_mirror(DemoteMirrorRequest) -> MirrorSummary
+        => |node, r, by| mirrors::failover::demote(node, &by.caller, r).await;
+    create_mirror(CreateMirrorRequest) -> MirrorStatus, needs MIRRORS peers::WHAT
+        => |node, r| mirrors::create(node, r).await;
+    list_mirrors(ListMirrorsRequest) -> ListMirrorsReply
+        => |node, r| mirrors::list(node, &r.name).await;
+    change_mirror(ChangeMirrorRequest) -> MirrorStatus
+        => |node, r| mirrors::change(node, r).await;
+    promote_mirror(PromoteMirrorRequest) -> PromoteMirrorReply
+        => |node, r| mirrors::failover::promote(node, r).await;
+    rejoin_mirror(RejoinMirrorRequest) -> RejoinMirrorReply
+        => |node, r| mirrors::failover::rejoin(node, r).await;
+    delete_mirror(DeleteMirrorRequest) -> DeleteMirrorReply
+        => |node, r| mirrors::delete(node, r).await;
+    get_mirror_guest(GetMirrorGuestRequest) -> GuestDefinition
+        => |node, r| mirrors::guests::definition(node, r).await;
+    set_backup_schedule(SetBackupScheduleRequest) -> ListBackupSchedulesReply, needs MIRRORS backup_schedules::WHAT
+        => |node, r| backup_schedules::set(node, r).await;
+    list_backup_schedules(ListBackupSchedulesRequest) -> ListBackupSchedulesReply
+        => |node, _| Ok(backup_schedules::list(node).await);
+    run_backup_schedule(BackupScheduleName) -> ListBackupSchedulesReply, needs MIRRORS backup_schedules::WHAT
+        => |node, r| backup_schedules::run_now(node, &r.name).await;
+    delete_backup_schedule(BackupScheduleName) -> ListBackupSchedulesReply, needs MIRRORS backup_schedules::WHAT
+        => |node, r| backup_schedules::delete(node, &r.name).await;
     locate_block(LocateBlockRequest) -> LocateBlockReply
         => |node, r| volumes::locate_block(node, r).await;
     perf_stats(PerfStatsRequest) -> PerfStatsReply

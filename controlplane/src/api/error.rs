@@ -3,7 +3,7 @@
 //! The message reads `error 305 VolumeExists: volume vm-1 exists already; choose another name`.
 
 use tonic::Status;
-use xsan_control_core::state::error::Refusal;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
@@ -171,6 +171,12 @@ impl From<ProposeError> for ApiError {
     }
 }
 
+impl From<StateError> for ApiError {
+    fn from(error: StateError) -> Self {
+        Self::Refused(error.into())
+    }
+}
+
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
         status(error.code(), error.object(), &error.to_string())
@@ -183,7 +189,6 @@ mod tests {
     use xsan_protocol::proto;
 
     use super::*;
-    use xsan_control_core::state::error::StateError;
 
     #[test]
     fn a_refusal_names_number_object_and_remedy() {

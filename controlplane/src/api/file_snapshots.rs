@@ -103,7 +103,9 @@ pub async fn list(
     let state = newest(context).await;
     let usage = if request.skips_sizes { Usage::default() } else { Usage::count(context).await };
     let mut stores = match request.file_system.as_str() {
-        "" => Vec::from_iter(&state.catalog().stores),
+        "" => Vec::from_iter(
+            state.catalog().stores.iter().filter(|store| store.kind() == proto::StoreKind::Files),
+        ),
         name => vec![state.file_system_for(name).map_err(refused)?],
     };
     stores.sort_by_key(|store| &store.name);

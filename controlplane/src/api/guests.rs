@@ -25,11 +25,11 @@ fn refusal(guest: &str, message: String) -> ApiError {
     ApiError::Libvirt { object: format!("guest {guest}"), message }
 }
 
-fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
+pub(super) fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
     move |error| refusal(guest, error.to_string())
 }
 
-async fn find_guest(name: &str, with_backing: bool) -> Result<Guest, ApiError> {
+pub(super) async fn find_guest(name: &str, with_backing: bool) -> Result<Guest, ApiError> {
     let found =
         libvirt::call::<Option<Guest>>(Request::Describe { guest: name.to_owned(), with_backing }).await;
     let unknown =

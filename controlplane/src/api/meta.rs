@@ -15,6 +15,7 @@ use xsan_control_core::timing::META_REPORT_INTERVAL;
 use xsan_protocol::files::escape;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::meta_link_server::{MetaLink, MetaLinkServer};
+use xsan_protocol::proto::work_server::WorkServer;
 use xsan_protocol::proto::{self, MetaLinkReply, WatchCatalogReply};
 use xsan_trust::{Proof, Stream};
 
@@ -31,7 +32,10 @@ type Answer<T> = Result<Response<T>, Status>;
 
 /// Serves until the task is dropped.
 pub async fn serve(listener: UnixListener, context: Context) {
-    let server = Server::builder().layer(context.security.guard()).add_service(MetaLinkServer::new(context));
+    let server = Server::builder()
+        .layer(context.security.guard())
+        .add_service(WorkServer::new(context.clone()))
+        .add_service(MetaLinkServer::new(context));
     let own = |stream| {
         Stream::local(stream, Proof::Local { name: "xsan-meta".to_owned(), role: proto::Role::Node })
     };

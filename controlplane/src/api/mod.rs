@@ -9,6 +9,7 @@
 mod access;
 mod admitted;
 mod backup;
+mod backup_schedules;
 mod buckets;
 mod calls;
 mod client_addresses;
@@ -23,10 +24,12 @@ pub mod local;
 mod locks;
 mod losses;
 pub mod meta;
+pub mod mirrors;
 mod mounts;
 mod network;
 mod nodes;
 mod nvme;
+mod peers;
 mod placing;
 mod policy;
 mod pools;
@@ -41,6 +44,7 @@ mod upgrade;
 mod users;
 mod vhost;
 mod volumes;
+mod work;
 
 use std::time::Duration;
 

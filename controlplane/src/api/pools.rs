@@ -45,16 +45,22 @@ pub async fn list(
         Usage::recent(context).await
     };
     let state = context.handle.state();
-    let (parents, files): (Vec<&Volume>, Vec<&Volume>) = match (request.pool.as_str(), request.file.as_str())
-    {
-        ("", _) => (state.pool_parents().collect(), Vec::new()),
-        (pool, "") => (state.pool_parent(pool).into_iter().collect(), state.pool_files(pool).collect()),
-        (pool, file) => {
-            let file = state.map().volume_named(&format!("{pool}/{file}"));
-            let file = file.filter(|volume| volume.snapshot_of.is_none());
-            (state.pool_parent(pool).into_iter().collect(), file.into_iter().collect())
-        }
-    };
+    let (parents, mut files): (Vec<&Volume>, Vec<&Volume>) =
+        match (request.pool.as_str(), request.file.as_str()) {
+            ("", _) => (state.pool_parents().collect(), Vec::new()),
+            (pool, "") => (state.pool_parent(pool).into_iter().collect(), state.pool_files(pool).collect()),
+            (pool, file) => {
+                let file = state.map().volume_named(&format!("{pool}/{file}"));
+                let file = file.filter(|volume| volume.snapshot_of.is_none());
+                (state.pool_parent(pool).into_iter().collect(), file.into_iter().collect())
+            }
+        };
+    let is_diverged =
+        |file: &Volume| state.mirror_of(file.id).is_some_and(|one| one.role() == proto::MirrorRole::Diverged);
+    // libvirt reads the header of each file, and one that refuses that would stop the whole pool.
+    files.retain(|file| {
+        !file.attached_nodes.is_empty() && is_diverged(file) || state.check_not_standby(file).is_ok()
+    });
     let sizes = files.iter().map(|file| file.size_bytes).filter(|_| request.file.is_empty());
     let owner = |volume: &&Volume| Some((volume.id.0, state.file_owner(volume.id)?));
     let parent = parents.first().filter(|_| !request.pool.is_empty());

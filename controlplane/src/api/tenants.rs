@@ -158,6 +158,10 @@ requests! {
     HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
     ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
     CheckNetworkRequest Webhook ListWebhooksRequest DeleteWebhookRequest
+    CreatePeerTokenRequest AddPeerRequest ListPeersRequest ChangePeerRequest DeletePeerRequest PairRequest
+    ReadMirrorsRequest DemoteMirrorRequest CreateMirrorRequest ListMirrorsRequest ChangeMirrorRequest
+    PromoteMirrorRequest RejoinMirrorRequest DeleteMirrorRequest GetMirrorGuestRequest
+    SetBackupScheduleRequest ListBackupSchedulesRequest BackupScheduleName
     PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest ApplyPolicyChangeRequest
         => |_, _| Err("make this call".to_owned());
 }
@@ -249,7 +253,9 @@ replies! {
     EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply DeleteNvmeHostReply UnexportVolumeReply
         => |_, _| ();
     // No request of a tenant leads to these.
-    CheckNetworkReply ListWebhooksReply
+    CheckNetworkReply ListWebhooksReply ListBackupSchedulesReply
+    CreatePeerTokenReply PeerStatus ListPeersReply DeletePeerReply ReadMirrorsReply MirrorSummary MirrorStatus
+    ListMirrorsReply PromoteMirrorReply RejoinMirrorReply DeleteMirrorReply GuestDefinition
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
     DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
     SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings

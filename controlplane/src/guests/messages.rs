@@ -24,6 +24,10 @@ pub enum Request {
         guest: String,
         with_backing: bool,
     },
+    /// `String`: the XML with which the guest would start next, without its passwords.
+    Definition {
+        guest: String,
+    },
     /// `bool`: whether the guest migrates away from this host.
     IsLeaving {
         guest: String,

@@ -13,6 +13,7 @@ use xsan_nodekit::process;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
+use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::{Task, VolumeClient};
 
@@ -39,7 +40,7 @@ fn is_present(state: &ClusterState, one: &ClientOfVolume) -> bool {
 impl LinkServer {
     /// Describes the client of an open, without its token.
     ///
-    /// `None`: a snapshot never changes, or a hold, lock, task or service protects the volume.
+    /// `None`: a snapshot never changes, or a hold, lock, task, mirror or service protects the volume.
     pub(super) async fn client_of(
         &self,
         open: &WaitingOpen,
@@ -48,7 +49,8 @@ impl LinkServer {
     ) -> Option<VolumeClient> {
         let is_of_pool = open.name.contains('/') && open.tcp_ends.is_empty();
         let is_plain = !open.name.contains('@') && !is_internal(&open.name) && !is_of_pool;
-        if !is_plain || !opener.is_other_program() || Task::number_of_owner(&owner).is_some() {
+        let is_of_work = Task::number_of_owner(&owner).is_some() || owner.starts_with(MIRROR_OWNER);
+        if !is_plain || !opener.is_other_program() || is_of_work {
             return None;
         }
         let pid = if open.pid == 0 { peers::process_of(&open.tcp_ends).await } else { Some(open.pid) };

@@ -6,7 +6,7 @@ use std::convert::Infallible;
 
 use tokio::sync::watch;
 use xsan_control_core::state::command::{Command, ReportNvme};
-use xsan_protocol::ids::Incarnation;
+use xsan_protocol::ids::{Incarnation, VolumeId};
 use xsan_protocol::proto::NvmeReport;
 
 use super::server::{LinkServer, RETRY_INTERVAL};
@@ -22,6 +22,14 @@ impl LinkServer {
             if state.wait_for(|state| state.is_registered(node, incarnation)).await.is_err() {
                 return std::future::pending().await;
             }
+            // One report has all hosts, so the paths of all wait for the peers of mirrored volumes.
+            let has_awaited_export = || {
+                let state = self.handle.state();
+                let exported = state.nvme().hosts.iter().flat_map(|host| &host.volumes);
+                let mut volumes = exported.filter_map(|id| state.map().volumes.get(&VolumeId(*id)));
+                volumes.any(|volume| self.asked_peers.awaited(&state, volume).is_some())
+            };
+            self.asked_peers.wait_while(has_awaited_export).await;
             let report = reports.borrow_and_update().clone();
             if report.is_some() {
                 let command =

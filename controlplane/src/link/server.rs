@@ -40,6 +40,7 @@ use super::frame::{self, FrameError};
 use super::nvme::Reports;
 use super::pidfd::ProcessWatch;
 use super::sessions::{OPENS_MAX, WaitingOpen};
+use crate::asked_peers::AskedPeers;
 use crate::controller::Leader;
 use crate::data_process::{Link, LinkError, Space};
 use crate::guests::Guests;
@@ -106,6 +107,7 @@ pub struct LinkServer {
     pub record: OwnRecord,
     pub guests: Guests,
     pub probes: Probes,
+    pub asked_peers: AskedPeers,
 }
 
 impl LinkServer {

@@ -18,12 +18,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::is_owned_by_other;
 use xsan_control_core::state::command::{Attach, Command, Detach, Fence, Open, Reply};
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, Incarnation, NodeId, VolumeId};
 use xsan_protocol::map::Volume;
+use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 use xsan_protocol::proto::LinkMessage;
@@ -39,6 +40,8 @@ use crate::raft::handle::ProposeError;
 pub const OPENS_MAX: usize = 256;
 /// Time limit of an open. Beyond it, the answer is an error that the client may retry.
 const OPEN_WAIT: Duration = LEADER_WAIT;
+/// An open that waits for a peer is refused this long before its limit, so that its client learns the reason.
+const PEER_WAIT_MARGIN: Duration = Duration::from_secs(1);
 
 /// An open that waits in the queue.
 pub struct WaitingOpen {
@@ -72,7 +75,7 @@ async fn answer_by(
                 [Code::TaskRunning, Code::VolumeIncomplete, Code::TaskEnded].contains(&refusal.code);
             let message = match refusal.code {
                 // The SDK reads the number, and then gives up.
-                code @ Code::ClientOutdated => {
+                code @ (Code::ClientOutdated | Code::Standby | Code::MirrorRefused | Code::PeerAwaited) => {
                     format!("error {} {}: {}", code.number(), code.name(), refusal.message)
                 }
                 _ if is_of_task || has_holds() => refusal.message,
@@ -122,11 +125,12 @@ impl LinkServer {
     async fn open(&self, open: WaitingOpen, incarnation: Incarnation, attachments: &Attachments) -> Body {
         let opened = async {
             // Only connections to the Unix socket have a process.
-            if is_internal(&open.name) && open.pid == 0 {
+            if (is_internal(&open.name) || open.owner.starts_with(MIRROR_OWNER)) && open.pid == 0 {
                 return Err(ProposeError::Refused(
                     StateError::VolumeNotFound { name: open.name.clone() }.into(),
                 ));
             }
+            self.await_peer(&open).await?;
             let opener = Opener::new(open.pid, self.owner(&open.owner));
             let is_unknown = !self.guests.knows(&opener);
             if is_unknown {
@@ -139,6 +143,7 @@ impl LinkServer {
             let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
             let volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
             // This node's state may have been too old before.
+            self.await_peer(&open).await?;
             self.guests.admit(volume.id, &opener).await?;
             if is_unknown {
                 self.guests.refuse_second_start(&volume, &open.owner).await?;
@@ -156,6 +161,25 @@ impl LinkServer {
             state.map().volume_named(&open.name).is_some_and(|volume| !state.holds().of(volume.id).is_empty())
         };
         answer_by(open.deadline, &open.name, has_holds, opened).await
+    }
+
+    /// Lets the open of a mirrored volume wait until this node knows that the peer has not taken it over.
+    async fn await_peer(&self, open: &WaitingOpen) -> Result<(), ProposeError> {
+        let awaited = || {
+            let state = self.handle.state();
+            let mirror = self.asked_peers.awaited(&state, state.map().volume_named(&open.name)?)?;
+            Some(format!("mirror {} waits for the first answer of peer {}", mirror.name, mirror.peer))
+        };
+        let Some(message) = awaited() else { return Ok(()) };
+        let heard = self.asked_peers.wait_while(|| awaited().is_some());
+        if timeout_at(open.deadline - PEER_WAIT_MARGIN, heard).await.is_err() {
+            let object = format!("volume {}", open.name);
+            return Err(ProposeError::Refused(Refusal { code: Code::PeerAwaited, object, message }));
+        }
+        let state = self.handle.state();
+        let checked =
+            state.map().volume_named(&open.name).map_or(Ok(()), |volume| state.check_not_standby(volume));
+        checked.map_err(|error| ProposeError::Refused(error.into()))
     }
 
     /// Decides whether a process may connect to the vhost-user socket of a volume.

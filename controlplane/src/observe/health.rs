@@ -60,8 +60,13 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         }
     }
     check_services(status, &mut found);
-    for (check, object, message) in
-        [clocks::findings(survey), links::findings(survey), super::nvme::findings(survey)].concat()
+    for (check, object, message) in [
+        clocks::findings(survey),
+        links::findings(survey),
+        super::nvme::findings(survey),
+        super::mirrors::findings(survey),
+    ]
+    .concat()
     {
         found.add(check, object, message);
     }
@@ -217,7 +222,9 @@ fn check_services(status: &proto::ClusterStatusReply, found: &mut Findings) {
         let message = "the only copy of some of its data was on a node that was given up".to_owned();
         found.add(Check::StoreDataLost, store.describe(), message);
     }
-    for store in stores.filter(|store| store.node.is_empty()) {
+    let is_standby =
+        |store: &proto::ObjectStoreStatus| store.entry.as_ref().is_some_and(|entry| entry.is_standby);
+    for store in stores.filter(|store| store.node.is_empty() && !is_standby(store)) {
         let (check, object) = (Check::ServiceAbsent, store.describe());
         let message = match store.kind() {
             StoreKind::Objects => format!("its {} buckets do not answer", store.bucket_count),

@@ -20,6 +20,7 @@ pub mod levels;
 mod links;
 pub mod logs;
 pub mod losses;
+pub mod mirrors;
 pub mod missing;
 pub mod moves;
 mod nvme;
@@ -38,6 +39,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::runtime::Handle;
 
+use crate::asked_peers::AskedPeers;
 use crate::controller::Leader;
 use crate::data_process::Link;
 use crate::directories::Directories;
@@ -67,6 +69,7 @@ pub struct Context {
     pub history: history::History,
     pub probes: Probes,
     pub problems: Problems,
+    pub asked_peers: AskedPeers,
     pub last_backup: LastBackup,
     /// The address of the web page once it is served, and whether that has the operator's certificate.
     pub page: Arc<OnceLock<(std::net::SocketAddr, bool)>>,

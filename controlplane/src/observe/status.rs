@@ -39,11 +39,13 @@ fn service(pool: &Pool, acting: usize, keepers: Option<Keepers>) -> Service {
 }
 
 /// The state of a volume, from best to worst.
-/// `health` reports a warning or an error for each state except `Healthy`, and `Incomplete` while its task runs.
+/// `health` reports a warning or an error for each state except `Healthy`, `Standby`, and `Incomplete` while its task runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum VolumeState {
     #[default]
     Healthy,
+    /// It is healthy, but its mirror is not the primary, so clients are refused.
+    Standby,
     /// The volume serves I/O with fewer replicas or fragments than wanted.
     Degraded,
     /// The store of a replica is full. Writes fail now or soon.
@@ -68,6 +70,7 @@ impl VolumeState {
             Self::Unknown => "unknown",
             Self::Inactive => "inactive",
             Self::Incomplete => "incomplete",
+            Self::Standby => "standby",
         }
     }
 }
@@ -180,6 +183,8 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
         if is_damaged(known) || !losses.of(known).is_empty() {
             of_pool.max(VolumeState::Damaged)
+        } else if survey.state.check_not_standby(known).is_err() {
+            of_pool.max(VolumeState::Standby)
         } else {
             of_pool
         }

@@ -16,16 +16,17 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::{
-    self, ClusterStatusReply, DataStatus, Latency, NodePerf, ServiceStats, StoreKind,
+    self, ClusterStatusReply, DataStatus, Latency, MirrorRole, NodePerf, ServiceStats, StoreKind,
 };
 
 use super::caller::{Caller, Failure};
 use crate::observe::survey::Survey;
-use crate::observe::{Context, fan_out, status};
+use crate::observe::{Context, fan_out, mirrors, status};
 use crate::raft::peer::answer_in_time;
 use families::Families;
 
@@ -101,6 +102,7 @@ async fn collect(context: &Context) -> String {
     calls(&mut all, &services);
     if let Some(cluster) = &cluster {
         whole_cluster(&mut all, cluster);
+        copies(&mut all, &state);
     }
     all.encode(labels(context))
 }
@@ -289,6 +291,39 @@ fn calls(all: &mut Families, services: &[ServiceStats]) {
             "Time that the one thread of a service has worked",
             labels,
             seconds(service.busy_us),
+        );
+    }
+}
+
+/// The mirrors and the schedules of backups. Their numbers have low limits.
+fn copies(all: &mut Families, state: &ClusterState) {
+    let unix_ms = crate::clock::unix_ms();
+    for mirror in state.mirrors() {
+        let status = mirrors::status(state, mirror, unix_ms);
+        let labels = &[("mirror", mirror.name.as_str()), ("peer", &mirror.peer)];
+        let help = "The age of the standby's newest complete point, or else of the mirror";
+        all.gauge_seconds("mirror_point_age_seconds", help, labels, status.age_ms as f64 / 1e3);
+        let late_after = mirror.settings().late_after_ms as f64 / 1e3;
+        all.gauge_seconds(
+            "mirror_late_after_seconds",
+            "The age at which a mirror is late",
+            labels,
+            late_after,
+        );
+        all.gauge(
+            "mirror_is_primary",
+            "Whether this site serves the volumes of a mirror",
+            labels,
+            mirror.role() == MirrorRole::Primary,
+        );
+    }
+    for schedule in &state.catalog().backups {
+        let help = "The age of the last good backup of a schedule, or else of the schedule";
+        all.gauge_seconds(
+            "backup_age_seconds",
+            help,
+            &[("schedule", schedule.name())],
+            schedule.age_ms(unix_ms) as f64 / 1e3,
         );
     }
 }

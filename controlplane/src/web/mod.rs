@@ -164,6 +164,7 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/volume", get(views::volume))
         .route("/api/policies", get(views::policies))
         .route("/api/buckets", get(views::buckets))
+        .route("/api/mirrors", get(views::mirrors))
         .route("/api/tasks", get(views::tasks))
         .route("/api/events", get(views::events))
         .route("/api/action", post(actions::run))

@@ -13,6 +13,7 @@ use xsan_client::view::cluster::StatusView;
 use xsan_client::view::health::EventsView;
 use xsan_client::view::history::HistoryView;
 use xsan_client::view::load::LoadView;
+use xsan_client::view::mirror::{MirrorView, ScheduleView};
 use xsan_client::view::policy::PolicyView;
 use xsan_client::view::snapshot::SnapshotView;
 use xsan_client::view::task::TaskView;
@@ -152,6 +153,17 @@ pub async fn buckets(caller: Caller, Query(selection): Query<Selection>) -> Answ
     let mut rows = Vec::from_iter(reply.buckets.iter().map(BucketView::of));
     selection.filter(&mut rows, |row: &BucketView| &row.name);
     Ok(selection.page(&rows, |row| value(row)))
+}
+
+pub async fn mirrors(caller: Caller) -> Answer {
+    let mirrors = call!(caller, ListMirrors, list_mirrors, proto::ListMirrorsRequest::default()).mirrors;
+    let backups =
+        call!(caller, ListBackupSchedules, list_backup_schedules, proto::ListBackupSchedulesRequest {});
+    let schedules = backups.schedules.iter().map(|schedule| ScheduleView::of(schedule, backups.unix_ms));
+    Ok(Json(json!({
+        "mirrors": Vec::from_iter(mirrors.iter().map(MirrorView::of)),
+        "backups": Vec::from_iter(schedules),
+    })))
 }
 
 pub async fn tasks(caller: Caller) -> Answer {

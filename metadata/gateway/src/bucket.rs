@@ -95,7 +95,7 @@ impl Bucket {
         match session.call(Some(BucketName { id, name, keeps_siblings, revision }), call).await {
             // The gateway that closed the bucket may have died before it changed the catalog.
             Err(refusal) if refusal.reason() == Code::BucketNotFound => {
-                match self.client.router.link.remove_bucket(id).await?.bucket(&self.record.name) {
+                match self.client.router.link.remove_bucket(&self.record).await?.bucket(&self.record.name) {
                     Some(_) => Err(Refusal::because(
                         Code::Busy,
                         self.object(),
@@ -178,7 +178,7 @@ impl Bucket {
     /// 352 `BucketNotEmpty`.
     pub async fn delete(&self) -> Result<()> {
         self.call(CloseBucket {}).await?;
-        self.client.router.link.remove_bucket(self.record.id).await.map(drop)
+        self.client.router.link.remove_bucket(&self.record).await.map(drop)
     }
 
     /// Deletes the bucket with its objects.
@@ -193,6 +193,6 @@ impl Bucket {
             let cause = "its store has lost no data; delete its objects, and then the bucket";
             return Err(Refusal::because(Code::InvalidArgument, self.object(), cause));
         }
-        link.remove_bucket(self.record.id).await.map(drop)
+        link.remove_bucket(&self.record).await.map(drop)
     }
 }

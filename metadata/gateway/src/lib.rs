@@ -140,7 +140,14 @@ impl Gateway {
     pub async fn bucket(&self, name: &str) -> Result<Bucket> {
         let record = self.find(|catalog| catalog.bucket(name).cloned()).await?;
         let record = record.ok_or_else(|| Refusal::new(Code::BucketNotFound, format!("bucket {name}")))?;
+        self.check_not_standby(record.store, || format!("bucket {name}"))?;
         Ok(Bucket::new(self.client(record.store), record))
+    }
+
+    /// The store of a mirror has no service while the other site is the primary.
+    fn check_not_standby(&self, store: u64, object: impl Fn() -> String) -> Result<()> {
+        let is_standby = self.router.link.catalog().store(store).is_some_and(|store| store.is_standby);
+        if is_standby { Err(Refusal::new(Code::Standby, object())) } else { Ok(()) }
     }
 
     /// Returns a file system, without asking its service. For `home@monday`, it opens that snapshot.
@@ -154,6 +161,7 @@ impl Gateway {
         let record = self.find(|catalog| catalog.file_system(name).cloned()).await?;
         let record =
             record.ok_or_else(|| Refusal::new(Code::FileSystemNotFound, format!("file system {name}")))?;
+        self.check_not_standby(record.id, || record.describe())?;
         Ok(FileSystem::new(self.clone(), self.client(record.id), record))
     }
 

@@ -195,8 +195,14 @@ impl Link {
     }
 
     /// Removes a closed bucket from the catalog, and returns the catalog without it.
-    pub(crate) async fn remove_bucket(&self, bucket: u64) -> Result<Arc<Catalog>> {
-        self.client.clone().remove_bucket(proto::RemoveBucketRequest { bucket }).await.map_err(refusal)?;
+    pub(crate) async fn remove_bucket(&self, bucket: &proto::Bucket) -> Result<Arc<Catalog>> {
+        let has_mirrors = self.feature_level.load(Ordering::Relaxed) >= FeatureLevel::MIRRORS.number();
+        let store = if has_mirrors { bucket.store } else { 0 };
+        self.client
+            .clone()
+            .remove_bucket(proto::RemoveBucketRequest { bucket: bucket.id, store })
+            .await
+            .map_err(refusal)?;
         self.refresh().await
     }
 }

@@ -19,8 +19,8 @@ use xsan_s3_rights::{Acl, Action, Caller, Denial, Question, Rules, Verdict, deci
 use xsan_trust::Trust;
 
 pub use facts::{Sender, Step, Subject};
-use terms::Kept;
 pub use terms::Terms;
+use terms::{BucketId, Kept};
 
 use crate::error::{self, OrS3};
 
@@ -58,7 +58,7 @@ pub struct Gate {
 
 struct Permit {
     visit: Visit,
-    bucket_id: u64,
+    bucket_id: BucketId,
     kept: Arc<Kept>,
     state: Mutex<State>,
 }
@@ -111,7 +111,7 @@ impl Access {
             bucket => bucket.or_s3()?,
         };
         let (bucket_id, is_public_blocked) =
-            (bucket.record.id, self.gateway.link().catalog().blocks_public_access);
+            ((bucket.record.store, bucket.record.id), self.gateway.link().catalog().blocks_public_access);
         let (terms, is_fresh) = match self.kept.get(bucket_id) {
             Some(terms) => (terms, false),
             None => (self.kept.learn(bucket_id, name, &bucket.settings().await.or_s3()?), true),

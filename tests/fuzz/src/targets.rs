@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 mod config;
 mod connection;
 mod disk;
+mod mirrors;
 mod nbd;
 mod nvme;
 mod policy;
@@ -19,7 +20,14 @@ use crate::target::Target;
 pub fn all() -> impl Iterator<Item = &'static Target> {
     [wire::TARGETS, connection::TARGETS, disk::TARGETS, cluster::TARGETS, records::TARGETS, nbd::TARGETS]
         .into_iter()
-        .chain([config::TARGETS, nvme::TARGETS, policy::TARGETS, store::TARGETS, trust::TARGETS])
+        .chain([
+            config::TARGETS,
+            mirrors::TARGETS,
+            nvme::TARGETS,
+            policy::TARGETS,
+            store::TARGETS,
+            trust::TARGETS,
+        ])
         .flatten()
 }
 

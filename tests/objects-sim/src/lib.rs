@@ -3,11 +3,13 @@
 //!
 //! - `objects` and `files` are the two simulators. Each has its clients, its faults and the check of its results.
 //! - `world` has the parts that they share: the network, both volumes, the control plane and the driver of the service.
+//! - `mirrors` is a third one, for the decisions of both sites of a mirror.
 //! - `runtime` runs the tasks in virtual time, and pauses or kills their processes.
 //!
 //! A violation is a panic, so an assertion of the service or of a gateway is one too.
 
 mod files;
+mod mirrors;
 mod objects;
 mod pattern;
 mod random;
@@ -55,6 +57,20 @@ pub enum Event {
     MessageLost,
     /// The network has delivered a request twice.
     MessageDoubled,
+    /// A standby has committed a point.
+    PointReceived,
+    /// A worker has gone on from the place that its predecessor had reached.
+    TransferResumed,
+    /// A standby was promoted with the last point.
+    PlannedFailover,
+    /// A demoted site has become the primary again.
+    FailoverUndone,
+    /// A standby was promoted with force during a transfer.
+    ForcedInTransfer,
+    /// Both sites have accepted writes, after a promotion with force.
+    BothWritable,
+    /// A diverged site has become the standby.
+    Rejoined,
     /// The search for an order of one key's operations has given up. That key is unchecked.
     Undecided,
 }
@@ -77,13 +93,15 @@ impl std::fmt::Display for Violation {
     }
 }
 
-/// The content of the simulated object store.
+/// The simulated part of XSAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Subject {
     /// Buckets.
     Objects,
     /// A file system.
     Files,
+    /// Two sites with a mirror.
+    Mirrors,
 }
 
 impl Subject {
@@ -92,6 +110,7 @@ impl Subject {
         match self {
             Self::Objects => objects::EVENTS,
             Self::Files => files::EVENTS,
+            Self::Mirrors => mirrors::EVENTS,
         }
     }
 
@@ -100,6 +119,7 @@ impl Subject {
         Mutation::ALL.iter().copied().filter(move |mutation| match self {
             Self::Objects => mutation.is_of_services() && !mutation.is_of_files(),
             Self::Files => mutation.is_of_files() || *mutation == Mutation::SessionUnfenced,
+            Self::Mirrors => mutation.is_of_mirrors(),
         })
     }
 
@@ -109,6 +129,7 @@ impl Subject {
         let result = match self {
             Self::Objects => runtime::run(objects::run(seed, is_traced)),
             Self::Files => runtime::run(files::run(seed, is_traced)),
+            Self::Mirrors => runtime::run(async move { mirrors::run(seed, is_traced) }),
         };
         Mutation::inject(None);
         result.map_err(|message| {

@@ -1,4 +1,4 @@
-//! `xsan-objects-sim`: runs seeds of the simulator of object stores, and prints the command that replays a failing one.
+//! `xsan-objects-sim`: runs seeds of one simulator, and prints the command that replays a failing one.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use xsan_protocol::mutation::Mutation;
 /// A run of this many seeds must meet every kind of event.
 const SEEDS_OF_ALL_EVENTS: u64 = 200;
 
-/// Simulates an object store or a file system under faults, and checks its answers and its space.
+/// Simulates an object store, a file system or a mirror under faults, and checks its promises.
 #[derive(Parser)]
 #[command(name = "xsan-objects-sim")]
 struct Options {
@@ -34,7 +34,9 @@ struct Options {
 }
 
 fn mutation(name: &str) -> Result<Mutation, String> {
-    let all = || Mutation::ALL.iter().copied().filter(|mutation| mutation.is_of_services());
+    let all = || {
+        Mutation::ALL.iter().copied().filter(|mutation| mutation.is_of_services() || mutation.is_of_mirrors())
+    };
     let known = all().find(|known| format!("{known:?}") == name);
     known.ok_or_else(|| format!("no such mutation; known mutations: {:?}", all().collect::<Vec<_>>()))
 }

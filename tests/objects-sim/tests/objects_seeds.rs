@@ -1,16 +1,16 @@
-//! Runs some seeds of both simulators, and proves that they find each injected bug. `tools/sim` runs more.
+//! Runs some seeds of each simulator, and proves that they find each injected bug. `tools/sim` runs more.
 
 use std::collections::BTreeSet;
 
 use xsan_objects_sim::{Event, Subject};
 use xsan_protocol::mutation::Mutation;
 
-const SUBJECTS: [Subject; 2] = [Subject::Objects, Subject::Files];
+const SUBJECTS: [Subject; 3] = [Subject::Objects, Subject::Files, Subject::Mirrors];
 const SEEDS: u64 = 60;
 /// Each event and each bug must occur within this many seeds.
 const SEEDS_MAX: u64 = 300;
 
-/// For each injected bug, a seed that finds it. `tools/sim objects --mutations` and `files --mutations` print them.
+/// For each injected bug, a seed that finds it. `tools/sim SUBJECT --mutations` prints them.
 const KEPT_SEEDS: &[(Subject, Mutation, u64)] = &[
     (Subject::Objects, Mutation::AnsweredUnlogged, 1),
     (Subject::Objects, Mutation::ServiceLeaseIgnored, 6),
@@ -30,6 +30,11 @@ const KEPT_SEEDS: &[(Subject, Mutation, u64)] = &[
     (Subject::Files, Mutation::ReopenUnconfirmed, 16),
     (Subject::Files, Mutation::TailUnzeroed, 1),
     (Subject::Files, Mutation::LockKeepsCache, 1),
+    (Subject::Mirrors, Mutation::BaseDropped, 1),
+    (Subject::Mirrors, Mutation::PointHalfVisible, 1),
+    (Subject::Mirrors, Mutation::PartialPromoted, 2),
+    (Subject::Mirrors, Mutation::PromotedWithoutLast, 1),
+    (Subject::Mirrors, Mutation::ResumedUnasked, 82),
 ];
 
 #[test]

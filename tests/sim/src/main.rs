@@ -174,7 +174,7 @@ fn main() -> ExitCode {
             mutations = Mutation::ALL
                 .iter()
                 .copied()
-                .filter(|one| !one.needs_every_crash() && !one.is_of_services())
+                .filter(|one| !one.needs_every_crash() && !one.is_of_services() && !one.is_of_mirrors())
                 .collect();
         }
         return find_mutations(&campaign, &mutations);

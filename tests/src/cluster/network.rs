@@ -1,7 +1,7 @@
 //! Addresses for a cluster: a /24 network that no other harness of this host uses.
 //!
 //! Each node has its own address and the default ports, as on separate hosts.
-//! Two clusters never share a network, not even two clusters of one test run.
+//! Two clusters never share an address, not even two clusters of one test run.
 //! The reason: ports of a killed node stay bound until the kernel has closed its rings, seconds later.
 //!
 //! Most tests use loopback, which needs no root.
@@ -11,6 +11,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -29,12 +30,14 @@ static TRIED: AtomicU32 = AtomicU32::new(0);
 
 /// A network x.y.z.0/24, reserved by an abstract Unix socket of that name.
 /// The kernel frees the name when the socket closes, even if the harness was killed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Network {
     prefix: [u8; 3],
     ports: Ports,
-    switch: Option<Switch>,
-    _name: UnixListener,
+    switch: Option<Arc<Switch>>,
+    /// The index of node 0 among the addresses, and at the switch.
+    first: usize,
+    _name: Arc<UnixListener>,
 }
 
 /// Ports of a node. All nodes of a cluster use the same ones.
@@ -60,7 +63,7 @@ impl Network {
             let prefix = loopback(number);
             let Some(name) = reserve("loopback", prefix)? else { return Ok(None) };
             let ports = free_ports(Ipv4Addr::new(prefix[0], prefix[1], prefix[2], 1))?;
-            Ok(ports.map(|ports| Self { prefix, ports, switch: None, _name: name }))
+            Ok(ports.map(|ports| Self { prefix, ports, switch: None, first: 0, _name: name.into() }))
         })?;
         free.context("no loopback network of 127.0.0.0/8 is free")
     }
@@ -73,7 +76,7 @@ impl Network {
             let name = reserve("recorded", prefix)?;
             Ok(name.map_or_else(|| Look::NotYet("another harness has it".to_owned()), Look::Done))
         })?;
-        Ok(Self { prefix, ports: Ports::DEFAULT.shifted(7_000), switch: None, _name: name })
+        Ok(Self { prefix, ports: Ports::DEFAULT.shifted(7_000), switch: None, first: 0, _name: name.into() })
     }
 
     /// Reserves a free network and starts a switch for `node_count` namespaces.
@@ -85,10 +88,16 @@ impl Network {
         })?;
         let (prefix, name) = free.context("no network of 198.18.0.0/15 is free")?;
         let switch = Switch::start(prefix, node_count, seed)?;
-        Ok(Self { prefix, ports: Ports::DEFAULT, switch: Some(switch), _name: name })
+        Ok(Self { prefix, ports: Ports::DEFAULT, switch: Some(switch.into()), first: 0, _name: name.into() })
+    }
+
+    /// The same network for a second cluster, whose nodes begin at this index.
+    pub fn behind(&self, first: usize) -> Self {
+        Self { first, ..self.clone() }
     }
 
     pub fn address(&self, index: usize) -> IpAddr {
+        let index = self.first + index;
         assert!(index < NODES_MAX);
         let [first, second, third] = self.prefix;
         IpAddr::V4(Ipv4Addr::new(first, second, third, index as u8 + 1))
@@ -96,11 +105,11 @@ impl Network {
 
     /// Namespace of a node's processes; `None` means the harness's own.
     pub fn namespace(&self, index: usize) -> Option<Namespace> {
-        self.switch.as_ref().map(|switch| switch.namespace(index).clone())
+        self.switch.as_ref().map(|switch| switch.namespace(self.first + index).clone())
     }
 
-    pub const fn switch(&self) -> Option<&Switch> {
-        self.switch.as_ref()
+    pub fn switch(&self) -> Option<&Switch> {
+        self.switch.as_deref()
     }
 
     pub const fn ports(&self) -> Ports {

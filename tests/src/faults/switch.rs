@@ -1,4 +1,4 @@
-//! A switch between network namespaces. Each of its links can be cut, filtered, narrow, delayed or lossy.
+//! A switch between network namespaces. Each of its links can be cut, filtered, narrow, delayed, slow or lossy.
 //!
 //! Each node has a tun device, and the harness has one too. One thread carries packets between these devices.
 //! Faults are exact: they apply to one direction of a link, from one packet to the next.
@@ -35,6 +35,8 @@ const BURST: usize = 64;
 const IPV4_HEADER_BYTES: usize = 20;
 /// Largest number of delayed packets, of all links together.
 const DELAYED_MAX: usize = 50_000;
+/// A cable drops the packets that would wait longer for it.
+const CABLE_QUEUE: Duration = Duration::from_millis(50);
 
 /// Faults of one direction of a link. The default is a healthy link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub struct Link {
     pub closed: Option<Ports>,
     /// Larger packets are dropped without a notice.
     pub mtu: Option<usize>,
+    /// Bytes of IP packets a second. All such links to a higher index share one cable, and all others a second one.
+    pub rate: Option<u64>,
 }
 
 /// The ports of a node that other nodes use for one purpose.
@@ -73,7 +77,8 @@ impl Ports {
 }
 
 impl Link {
-    pub const CUT: Self = Self { cut: true, loss_percent: 0, delay: Duration::ZERO, closed: None, mtu: None };
+    pub const CUT: Self =
+        Self { cut: true, loss_percent: 0, delay: Duration::ZERO, closed: None, mtu: None, rate: None };
 
     pub const fn lossy(loss_percent: u64) -> Self {
         Self { cut: false, loss_percent, ..Self::CUT }
@@ -88,10 +93,12 @@ impl Link {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub delivered: u64,
-    /// Packets dropped by a link that is cut or lossy.
+    /// Packets dropped by a link that is cut, lossy or full.
     pub lost: u64,
     /// Packets dropped because a queue was full: the load is too high for this switch.
     pub overflowed: u64,
+    /// The bytes that links with a rate have carried, in both directions.
+    pub cable_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -132,6 +139,7 @@ impl Switch {
             random: Random::new(seed),
             delayed: BinaryHeap::new(),
             last_due: HashMap::new(),
+            cables_free: [Instant::now(); 2],
             sequence: 0,
         };
         let thread = thread::Builder::new().name("switch".to_owned()).spawn(move || forwarder.run())?;
@@ -197,6 +205,8 @@ struct Forwarder {
     delayed: BinaryHeap<DelayedPacket>,
     /// Due time of the newest delayed packet of each link.
     last_due: HashMap<(usize, usize), Instant>,
+    /// When each cable has sent all its packets.
+    cables_free: [Instant; 2],
     sequence: u64,
 }
 
@@ -245,13 +255,23 @@ impl Forwarder {
         }
         let now = Instant::now();
         let behind = self.last_due.get(&(from, to)).filter(|last| **last > now).copied();
-        if link.delay.is_zero() && behind.is_none() {
+        if link.delay.is_zero() && link.rate.is_none() && behind.is_none() {
             return self.deliver(to, packet);
         }
         if self.delayed.len() >= DELAYED_MAX {
             return self.count(|counts| counts.overflowed += 1);
         }
-        let due = (now + link.delay).max(behind.unwrap_or(now));
+        let mut sent = now;
+        if let Some(rate) = link.rate {
+            let free = &mut self.cables_free[usize::from(from < to)];
+            if *free > now + CABLE_QUEUE {
+                return self.count(|counts| counts.lost += 1);
+            }
+            sent = now.max(*free) + Duration::from_secs_f64(packet.len() as f64 / rate as f64);
+            *free = sent;
+            self.count(|counts| counts.cable_bytes += packet.len() as u64);
+        }
+        let due = (sent + link.delay).max(behind.unwrap_or(now));
         self.last_due.insert((from, to), due);
         self.sequence += 1;
         self.delayed.push(Reverse((due, self.sequence, to, packet.to_vec())));

@@ -49,7 +49,11 @@ impl Host {
         systemd.set_read_timeout(Some(WAIT))?;
         let mut command = Command::new(program("xsan-pool"));
         command.arg("--data-dir").arg(&cluster.node(index).data_dir).arg("--directory").arg(&directory);
-        let server = Running::start(command.env("NOTIFY_SOCKET", &notified))?;
+        command.env("NOTIFY_SOCKET", &notified);
+        if let Some(namespace) = cluster.network().namespace(index) {
+            namespace.confine(&mut command);
+        }
+        let server = Running::start(&mut command)?;
         let mut message = [0; 16];
         let length = systemd.recv(&mut message)?;
         ensure!(&message[..length] == b"READY=1", "xsan-pool reported {message:?}");

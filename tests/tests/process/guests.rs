@@ -19,6 +19,8 @@ mod exports;
 mod failures;
 #[path = "guests/formats.rs"]
 mod formats;
+#[path = "guests/mirrors.rs"]
+mod mirrors;
 #[path = "guests/nvme.rs"]
 mod nvme;
 

@@ -16,6 +16,8 @@ use xsan_tests::support::wait::{Look, until};
 mod failover;
 #[path = "repositories/guards.rs"]
 pub mod guards;
+#[path = "repositories/schedules.rs"]
+mod schedules;
 
 const MIB: usize = 1 << 20;
 

@@ -1,5 +1,6 @@
 //! `xsan-cli backup`: its arguments, and their calls of `xsan_transfer::backup`.
 
+mod schedule;
 pub mod show;
 
 use std::num::NonZero;
@@ -13,6 +14,7 @@ use xsan_transfer::backup::{self, Saved};
 
 use super::properties::PropertyOptions;
 use super::transfer::{monitor, s3_settings};
+use super::{require, secret};
 use crate::failure::{Failure, Shown};
 
 #[derive(Clone, Debug, Subcommand)]
@@ -39,6 +41,17 @@ pub enum BackupCommand {
     /// It exits with 1 if a point cannot be restored, or if the newest one lacks a volume
     #[command(after_help = "Example:\n  xsan-cli backup verify --repository /mnt/backups")]
     Verify(Selection),
+    /// Delete points of a repository. It needs no cluster
+    #[command(
+        after_help = "Examples:\n  xsan-cli backup delete vm-1@20261121-043000-7c1e --with-later --repository /mnt/backups\n  \
+        xsan-cli backup delete vm-1 --repository /mnt/backups --dry-run"
+    )]
+    Delete(DeleteOptions),
+    /// Create, show and delete the schedules by which the cluster itself makes backups
+    Schedule {
+        #[command(subcommand)]
+        command: schedule::ScheduleCommand,
+    },
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -49,12 +62,38 @@ pub struct Place {
     /// Address of the S3 server. AWS_REGION names its region, and AWS_CA_BUNDLE a file with its authority
     #[arg(long, env = "AWS_ENDPOINT_URL", value_name = "URL", hide_env_values = true)]
     endpoint: Option<String>,
+    /// File with one line, the passphrase that encrypts new points and opens earlier ones; - is standard input
+    #[arg(long, env = "XSAN_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
 }
 
-impl From<Place> for backup::Place {
-    fn from(place: Place) -> Self {
-        Self { repository: place.repository, s3: s3_settings(place.endpoint) }
+impl Place {
+    fn passphrase(&self) -> Result<Option<String>, Failure> {
+        self.key_file.as_deref().map(secret::read).transpose()
     }
+
+    fn open(self) -> Result<backup::Place, Failure> {
+        let passphrase = self.passphrase()?.map(backup::Passphrase::new);
+        Ok(backup::Place { repository: self.repository, s3: s3_settings(self.endpoint), passphrase })
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct DeleteOptions {
+    /// One point as VOLUME@POINT, or all points of a volume, FILE_SYSTEM: or BUCKET/
+    #[arg(value_name = "VOLUME[@POINT]")]
+    source: String,
+    #[command(flatten)]
+    place: Place,
+    /// Also delete the later points that build on it
+    #[arg(long)]
+    with_later: bool,
+    /// Change nothing. Only show which points would be deleted
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -122,13 +161,15 @@ pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) 
         BackupCommand::Restore(options) => restore(client, options, as_json).await.map(Shown::from),
         BackupCommand::List(selection) => list(selection, false, as_json).await,
         BackupCommand::Verify(selection) => list(selection, true, as_json).await,
+        BackupCommand::Delete(options) => delete(options, as_json).await.map(Shown::from),
+        BackupCommand::Schedule { command } => schedule::run(client, command, as_json).await,
     }
 }
 
 async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> Result<String, Failure> {
     let options = backup::CreateOptions {
         volumes: given.volumes,
-        place: given.place.into(),
+        place: given.place.open()?,
         full: given.full,
         chain_max: given.chain_max,
         keep: given.keep.and_then(NonZero::new),
@@ -153,7 +194,7 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
     let options = backup::RestoreOptions {
         volume: volume.unwrap_or(&given.source).to_owned(),
         point: point.map(str::to_owned),
-        place: given.place.into(),
+        place: given.place.open()?,
         name: given.name,
         properties: given.properties.into(),
         with_rules: given.with_rules,
@@ -162,8 +203,30 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
     Ok(show::restored(&backup::restore(client, &monitor(), options).await?, as_json))
 }
 
+async fn delete(given: DeleteOptions, as_json: bool) -> Result<String, Failure> {
+    let (volume, point) = given.source.split_once('@').unzip();
+    let options = backup::DeleteOptions {
+        place: given.place.open()?,
+        volume: volume.unwrap_or(&given.source).to_owned(),
+        points: point.map(|point| vec![point.to_owned()]),
+        with_later: given.with_later,
+        is_dry: true,
+    };
+    let doomed = backup::delete(&monitor(), options.clone()).await?;
+    if given.dry_run {
+        return Ok(show::deleted(&doomed, true, as_json));
+    } else if !given.yes {
+        show::deleted(&doomed, true, false).lines().for_each(note);
+        require("Delete these points?")?;
+    }
+    // A point that was made since the question stays, and so does its base.
+    let points = Some(doomed.into_iter().map(|point| point.id).collect());
+    let options = backup::DeleteOptions { points, with_later: false, is_dry: false, ..options };
+    Ok(show::deleted(&backup::delete(&monitor(), options).await?, false, as_json))
+}
+
 async fn list(selection: Selection, verifies: bool, as_json: bool) -> Result<Shown, Failure> {
-    let (place, volume) = (selection.place.into(), selection.volume.as_deref());
+    let (place, volume) = (selection.place.open()?, selection.volume.as_deref());
     let listing = match verifies {
         true => backup::verify(&monitor(), &place, volume).await?,
         false => backup::list(&monitor(), &place, volume).await?,

@@ -25,12 +25,14 @@ mod key;
 mod label;
 mod libvirt;
 mod loss;
+mod mirror;
 mod missing;
 mod network;
 mod node;
 mod nvme;
 mod object;
 mod page;
+mod peer;
 mod policy;
 mod progress;
 mod properties;
@@ -155,6 +157,16 @@ pub enum Command {
     Backup {
         #[command(subcommand)]
         command: backup::BackupCommand,
+    },
+    /// Add, show and delete peers, which are other clusters that keep mirrors
+    Peer {
+        #[command(subcommand)]
+        command: peer::PeerCommand,
+    },
+    /// Keep copies of volumes, guests, file systems and buckets at a second site, and fail over to it
+    Mirror {
+        #[command(subcommand)]
+        command: mirror::MirrorCommand,
     },
     /// Create, show, change and delete buckets, which hold objects
     Bucket {
@@ -310,6 +322,8 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Vm { command } => vm::run(client, command, as_json).await?,
         Command::Stats { command } => stats::run(client, command, as_json).await?,
         Command::Backup { command } => return backup::run(client, command, as_json).await,
+        Command::Peer { command } => peer::run(client, command, as_json).await?,
+        Command::Mirror { command } => return mirror::run(client, command, as_json).await,
         Command::Top(options) => top::run(client, options, as_json).await?,
         Command::Bench(options) => return bench::run(client, options, as_json).await,
         Command::Page(options) => page::run(client, options, as_json).await?,

@@ -19,7 +19,8 @@ use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeS
 use super::chunks::Target;
 use super::error::{BackupError, Damage, Loss};
 use super::identity::{Identity, SnapshotName, new_point_id};
-use super::point::{BUCKET_FORMAT, Catalog, FILES_FORMAT, FORMAT, OwnValues, PartWriter, Point};
+use super::packing::{Passphrase, Seal};
+use super::point::{Catalog, FORMAT, OwnValues, PartWriter, Point};
 use super::repository::{Place, Repository};
 use super::{PointInfo, SourceKind, buckets, files, source};
 use crate::diff::write_changes;
@@ -131,6 +132,10 @@ pub async fn create(
     let run = Run::prepare(client, monitor, options).await?;
     let (repository, identity, volumes) =
         (run.repository.clone(), run.identity.clone(), &run.options.volumes);
+    // A refusal for a later volume would leave points of the first ones, with each repetition.
+    if volumes.len() > 1 {
+        run.next_points().await?;
+    }
     unblocked(move || identity.write(&repository)).await?;
     let names = Vec::from_iter(volumes.iter().map(|volume| run.snapshot_name(volume)));
     if let Err(cause) = source::take_snapshots(client, &names).await {
@@ -168,11 +173,7 @@ pub async fn plan(
     options: CreateOptions,
 ) -> Result<Plan, TransferError> {
     let run = Run { is_dry: true, ..Run::prepare(client, monitor, options).await? };
-    let (mut catalog, mut points) = (run.catalog_of_all().await?, Vec::new());
-    for volume in &run.options.volumes {
-        let snapshots = source::snapshots(client, volume).await?;
-        points.push(run.next_point(volume, &catalog, &snapshots).await?.0);
-    }
+    let (mut catalog, points) = run.next_points().await?;
     points.iter().for_each(|point| catalog.assume(point.clone()));
     let mut volumes = Vec::new();
     for point in points {
@@ -233,8 +234,9 @@ impl<'a> Run<'a> {
         for name in &mut options.volumes {
             *name = source::in_use(client, monitor, name).await?;
         }
-        let (repository, mut volumes) = (Repository::open(monitor, &options.place)?, Vec::new());
-        let mut snapshots = Vec::new();
+        let (place, monitor_copy) = (options.place.clone(), monitor.clone());
+        let repository = unblocked(move || Repository::open(&monitor_copy, &place)).await?;
+        let (mut volumes, mut snapshots) = (Vec::new(), Vec::new());
         for volume in &options.volumes {
             snapshots.extend(source::snapshots(client, volume).await?);
             volumes.extend(source::status(client, volume).await?.volume);
@@ -311,6 +313,26 @@ impl Run<'_> {
         Some((newest, snapshot_of(newest, snapshots).filter(|_| is_short && !self.options.full)?))
     }
 
+    /// Chooses the key of the next point. Only `full` changes the passphrase of a volume, or ends its encryption.
+    async fn seal_after(&self, newest: Option<&Point>) -> Result<Option<Seal>, TransferError> {
+        let (repository, newest) = (self.repository.clone(), newest.filter(|_| !self.options.full).cloned());
+        unblocked(move || match newest.filter(|point| point.seal.is_some()) {
+            Some(point) => point.key(&repository).map(|_| point.seal),
+            None => Ok(repository.passphrase.as_ref().map(Passphrase::new_seal)),
+        })
+        .await
+    }
+
+    /// Describes the next points of all volumes, or refuses one. Also returns the present points.
+    async fn next_points(&self) -> Result<(Catalog, Vec<Point>), TransferError> {
+        let (catalog, mut points) = (self.catalog_of_all().await?, Vec::new());
+        for volume in &self.options.volumes {
+            let snapshots = source::snapshots(self.client, volume).await?;
+            points.push(self.next_point(volume, &catalog, &snapshots).await?.0);
+        }
+        Ok((catalog, points))
+    }
+
     /// Describes the next point of a volume without its content. Also returns the snapshot that it builds on.
     async fn next_point<'a>(
         &self,
@@ -344,19 +366,19 @@ impl Run<'_> {
             before_losses.extend(good.filter(|good| good.id != point.id).map(|good| good.id.clone()));
             before_losses.push(point.id.clone());
         }
-        let base = newest.and_then(|newest| self.base(catalog, newest, snapshots));
-        if status.has_lost_data && base.is_none() {
+        let seal = self.seal_after(newest).await?;
+        let base = newest
+            .filter(|newest| newest.seal == seal)
+            .and_then(|newest| self.base(catalog, newest, snapshots));
+        let is_taken = snapshots.iter().any(|status| entry(status).name == self.snapshot_name(volume));
+        if status.has_lost_data && base.is_none() && (is_taken || self.is_dry) {
             self.monitor.warn(format_args!(
                 "{} has lost data, because a node was given up",
                 source::describe(volume)
             ));
         }
         let point = Point {
-            format: match SourceKind::of(volume) {
-                SourceKind::Volume => FORMAT,
-                SourceKind::FileSystem => FILES_FORMAT,
-                SourceKind::Bucket => BUCKET_FORMAT,
-            },
+            format: FORMAT,
             volume: volume.to_owned(),
             volume_created_unix_ms,
             cluster: Some(self.cluster.clone()),
@@ -373,6 +395,7 @@ impl Run<'_> {
             accepted_losses: status.accepted_losses,
             parts: Vec::new(),
             tree_part: None,
+            seal,
         };
         Ok((point, base.map(|(_, status)| status)))
     }
@@ -450,7 +473,15 @@ impl Run<'_> {
         let job = Job::begin(self.client, self.monitor, request, progress.percent()).await?;
         let work = async {
             let disk = OpenVolume::open_since(self.client, &name, since.as_deref()).await?;
-            write_changes(&disk, &head, parts.clone(), Path::new(&name), progress).await?;
+            write_changes(
+                self.client,
+                (&disk, since.as_deref()),
+                &head,
+                parts.clone(),
+                Path::new(&name),
+                progress,
+            )
+            .await?;
             disk.close().await;
             Ok(())
         };

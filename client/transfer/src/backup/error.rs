@@ -131,6 +131,16 @@ pub enum RepositoryError {
     /// `wanted` is a volume or a point.
     #[error("it has no point of {wanted}")]
     NoPoint { wanted: String },
+    #[error("{point} is encrypted{}", if *is_wrong { " with another passphrase" } else { "" })]
+    PassphraseNeeded { point: String, is_wrong: bool },
+    #[error("{later} builds on {point}")]
+    BuiltOn { point: String, later: String },
+    #[error(
+        "several volumes had the name {volume}, perhaps in other clusters; name their points as {volume}@POINT"
+    )]
+    Namesakes { volume: String },
+    #[error("a restore reads {point}, or was killed within the last week")]
+    BeingRead { point: String },
     #[error("it has no point to verify")]
     NothingToVerify,
     #[error("its points were deleted meanwhile; verify again")]
@@ -160,6 +170,8 @@ impl RepositoryError {
             Self::Missing { .. } | Self::Changed { is_replaced: false } => Code::RepositoryMissing,
             Self::NoPoint { .. } | Self::NothingToVerify | Self::DeletedMeanwhile => Code::NotFound,
             Self::Ambiguous { .. } => Code::InvalidArgument,
+            Self::PassphraseNeeded { .. } => Code::PassphraseNeeded,
+            Self::BuiltOn { .. } | Self::Namesakes { .. } | Self::BeingRead { .. } => Code::PointNeeded,
             Self::PointPartial { .. } => Code::PointPartial,
         }
     }

@@ -179,7 +179,9 @@ mod tests {
     #[test]
     fn a_place_is_refused_once_it_or_the_volume_has_had_another_repository() {
         let directories = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-        let [first, second] = directories.each_ref().map(|one| Repository::Directory(one.path().into()));
+        let [first, second] = directories
+            .each_ref()
+            .map(|one| Repository::from(crate::backup::repository::Files::Directory(one.path().into())));
         let identity = admit(&first, "vm", &["vm@backup-of-monday".to_owned()]).expect("the first backup");
         let taken = [identity.snapshot_name("vm", POINT)];
         for (repository, volume) in [(&first, "vm"), (&first, "other"), (&second, "vm")] {
@@ -204,7 +206,8 @@ mod tests {
     #[test]
     fn a_repository_of_the_last_release_is_adopted() {
         let directory = tempfile::tempdir().expect("a directory");
-        let repository = Repository::Directory(directory.path().into());
+        let repository =
+            Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
         let taken = [format!("vm@backup-0a1b2c-{POINT}")];
         assert_eq!(admit(&repository, "vm", &taken).err(), Some(Code::RepositoryMissing));
         point("other", POINT, 1).commit(&repository).expect("writable");
@@ -214,7 +217,8 @@ mod tests {
     #[test]
     fn commands_that_begin_a_repository_together_both_go_on() {
         let directory = tempfile::tempdir().expect("a directory");
-        let repository = Repository::Directory(directory.path().into());
+        let repository =
+            Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
         let both =
             ["a", "b"].map(|volume| (volume, admit(&repository, volume, &[]).expect("the first backup")));
         both.iter().for_each(|(_, identity)| identity.write(&repository).expect("writable"));

@@ -92,6 +92,17 @@ fn read(
     if !deleted.is_empty() && deleted.len() == catalog.points.len() {
         return Err(repository.error(RepositoryError::DeletedMeanwhile));
     }
+    let sealed = catalog.points.iter().filter(|point| reads_all && point.seal.is_some());
+    let (opened, mut closed): (Vec<_>, Vec<_>) =
+        sealed.map(|point| point.key(&repository)).partition(Result::is_ok);
+    if let Some(Err(wrong)) = closed.pop() {
+        if repository.passphrase.is_some() && opened.is_empty() {
+            return Err(wrong);
+        }
+        monitor.note(
+            "some encrypted points were checked only by their checksums; their --key-file also opens them",
+        );
+    }
     if reads_all {
         for file in added_since(&repository, &catalog, volume.as_deref())? {
             monitor.warn(format_args!("{file} was written meanwhile, and its point is not verified"));

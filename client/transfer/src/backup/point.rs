@@ -1,7 +1,7 @@
 //! A point: one state of a volume, file system or bucket in a repository.
 //!
 //! ```text
-//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts: together one file of `client/src/changes.rs`; or see `chunks`
+//! VOLUME/POINT.000000, VOLUME/POINT.000001, …   the parts, see `packing`: one file of `client/src/changes.rs`; or see `chunks`
 //! VOLUME/POINT.point                            a line of JSON, and a line with its SHA-256
 //! VOLUME/POINT.broken                           empty; `verify` or a restore has found a damaged part
 //! VOLUME/POINT.reading-TIME                     empty; a restore began then, in milliseconds of Unix time
@@ -19,6 +19,7 @@ use std::io::{self, Cursor, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hex_simd::AsciiCase;
+use ring::aead::LessSafeKey;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use xsan_client::{Change, ChangesError, ChangesReader};
@@ -26,14 +27,13 @@ use xsan_client::{Change, ChangesError, ChangesReader};
 use super::chunks::read_tree;
 use super::error::{Damage, RepositoryError};
 use super::identity::is_point_id;
-use super::repository::{Listed, Repository};
-use super::{buckets, files};
+use super::packing::{Seal, pack, unpack};
+use super::repository::{FILE_BYTES_MAX, Listed, Repository};
+use super::{SourceKind, buckets, files};
 use crate::error::TransferError;
 
-pub const FORMAT: u32 = 1;
-/// Those of the points of file systems and buckets. Release 0.3.0 refuses them.
-pub const FILES_FORMAT: u32 = 2;
-pub const BUCKET_FORMAT: u32 = 3;
+/// Its parts are packed. Release 0.3.0 refuses it, and wrote format 1, whose parts are plain.
+pub const FORMAT: u32 = 4;
 const ENDING: &str = "point";
 const BROKEN_ENDING: &str = "broken";
 const READING_ENDING: &str = "reading-";
@@ -74,6 +74,9 @@ pub struct Point {
     /// Of a file system or bucket: the index of the first part with its tree.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tree_part: Option<usize>,
+    /// `None`: its parts are not encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal: Option<Seal>,
 }
 
 /// The values that protect a volume more than its policy does.
@@ -90,6 +93,9 @@ pub struct OwnValues {
 pub struct Part {
     bytes: u64,
     sha256: String,
+    /// Its length before `packing`. `None`: it is not packed.
+    #[serde(default)]
+    plain_bytes: Option<u32>,
 }
 
 pub fn sha256(bytes: &[u8]) -> String {
@@ -202,17 +208,38 @@ impl Point {
         let Some((line, _)) = lines.filter(|(line, sum)| sha256(line.as_bytes()) == *sum) else {
             return Ok(None);
         };
-        match serde_json::from_str::<Self>(line)
-            .ok()
-            .filter(|point| [FORMAT, FILES_FORMAT, BUCKET_FORMAT].contains(&point.format))
-        {
+        match serde_json::from_str::<Self>(line).ok().filter(|point| (1..=FORMAT).contains(&point.format)) {
             Some(point) => Ok((point.file() == name).then_some(point)),
             None => Err(repository.error(RepositoryError::FormatNewer { file: name.to_owned() })),
         }
     }
 
-    /// Reads a part, and checks it.
+    /// The length of its parts before they were packed.
+    pub fn plain_bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.plain_bytes.map_or(part.bytes, u64::from)).sum()
+    }
+
+    /// The key of its parts, if they are encrypted. It blocks for a moment.
+    pub fn key(&self, repository: &Repository) -> Result<Option<LessSafeKey>, TransferError> {
+        let Some(seal) = &self.seal else { return Ok(None) };
+        let (point, is_wrong) = (self.name(), repository.passphrase.is_some());
+        let key = repository.passphrase.as_ref().and_then(|passphrase| passphrase.key(seal));
+        key.map(Some).ok_or_else(|| repository.error(RepositoryError::PassphraseNeeded { point, is_wrong }))
+    }
+
+    /// Reads a part, checks it, and unpacks it.
     pub fn part(&self, repository: &Repository, index: usize) -> Result<Vec<u8>, TransferError> {
+        let (key, stored, name) =
+            (self.key(repository)?, self.stored_part(repository, index)?, self.part_file(index));
+        let plain = match self.parts[index].plain_bytes {
+            None => Some(stored).filter(|_| key.is_none()),
+            Some(length) if u64::from(length) > FILE_BYTES_MAX => None,
+            Some(length) => unpack(stored, &name, key.as_ref(), length as usize),
+        };
+        plain.ok_or_else(|| repository.damaged(Damage::File { file: name }))
+    }
+
+    fn stored_part(&self, repository: &Repository, index: usize) -> Result<Vec<u8>, TransferError> {
         let name = self.part_file(index);
         match repository.get(&name)? {
             Some(content) if self.parts.get(index).is_some_and(|part| sha256(&content) == part.sha256) => {
@@ -225,18 +252,24 @@ impl Point {
 
     /// Writes a further part.
     pub fn add_part(&mut self, repository: &Repository, content: &[u8]) -> Result<(), TransferError> {
-        repository.put(&self.part_file(self.parts.len()), content)?;
-        self.parts.push(Part { bytes: content.len() as u64, sha256: sha256(content) });
+        let name = self.part_file(self.parts.len());
+        let packed = pack(content, &name, self.key(repository)?.as_ref()).map_err(TransferError::System)?;
+        repository.put(&name, &packed)?;
+        let plain_bytes = Some(u32::try_from(content.len()).expect("a part is short"));
+        self.parts.push(Part { bytes: packed.len() as u64, sha256: sha256(&packed), plain_bytes });
         Ok(())
     }
 
-    /// Reads all its files, and checks them.
+    /// Reads all its files, and checks them. Without its passphrase, it checks only their checksums.
     pub fn verify(&self, repository: &Repository) -> Result<(), TransferError> {
+        if self.key(repository).is_err() {
+            return (0..self.parts.len()).try_for_each(|index| self.stored_part(repository, index).map(drop));
+        }
         match self.tree_part {
             Some(first) => {
                 (0..first).try_for_each(|index| self.part(repository, index).map(drop))?;
-                match self.format {
-                    BUCKET_FORMAT => read_tree::<buckets::Entry>(repository, self, drop),
+                match SourceKind::of(&self.volume) {
+                    SourceKind::Bucket => read_tree::<buckets::Entry>(repository, self, drop),
                     _ => read_tree::<files::Entry>(repository, self, drop),
                 }
             }

@@ -85,7 +85,8 @@ mod tests {
     /// Returns the numbers of the runs whose points of `a` are deleted after the last one.
     fn deleted(runs: &[&str], keep: usize) -> String {
         let directory = tempfile::tempdir().expect("a directory");
-        let repository = Repository::Directory(directory.path().into());
+        let repository =
+            Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
         let letters =
             |text: &str| Vec::from_iter(text.chars().filter(char::is_ascii_alphabetic).map(String::from));
         let mut volumes = Vec::new();

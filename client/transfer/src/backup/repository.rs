@@ -11,6 +11,7 @@ use std::sync::Arc;
 use xsan_trust::write_private;
 
 use super::error::{BackupError, Damage, RepositoryError};
+use super::packing::Passphrase;
 use super::s3::{Bucket, S3Settings};
 use crate::error::TransferError;
 use crate::monitor::Monitor;
@@ -28,26 +29,41 @@ pub struct Place {
     pub repository: PathBuf,
     /// A directory ignores them.
     pub s3: S3Settings,
+    /// Encrypts new points, and opens earlier ones.
+    pub passphrase: Option<Passphrase>,
 }
 
 impl Place {
     pub fn directory(path: impl Into<PathBuf>) -> Self {
-        Self { repository: path.into(), s3: S3Settings::default() }
+        Self { repository: path.into(), s3: S3Settings::default(), passphrase: None }
     }
 }
 
 /// Clones share the connections.
 #[derive(Clone)]
-pub enum Repository {
+pub struct Repository {
+    files: Files,
+    pub passphrase: Option<Passphrase>,
+}
+
+#[derive(Clone)]
+pub enum Files {
     Directory(PathBuf),
     Bucket(Arc<Bucket>),
 }
 
+#[cfg(test)]
+impl From<Files> for Repository {
+    fn from(files: Files) -> Self {
+        Self { files, passphrase: None }
+    }
+}
+
 impl fmt::Display for Repository {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Directory(path) => write!(f, "repository {}", path.display()),
-            Self::Bucket(bucket) => write!(f, "repository {}", bucket.name),
+        match &self.files {
+            Files::Directory(path) => write!(f, "repository {}", path.display()),
+            Files::Bucket(bucket) => write!(f, "repository {}", bucket.name),
         }
     }
 }
@@ -58,24 +74,26 @@ impl Repository {
         let text = place.repository.to_string_lossy();
         let opened = match text.split_once("://") {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
-                Bucket::new(monitor, rest, &place.s3).map(|bucket| Self::Bucket(bucket.into()))
+                Bucket::new(monitor, rest, &place.s3).map(|bucket| Files::Bucket(bucket.into()))
             }
             Some(_) => return Err(BackupError::PlaceInvalid.into()),
             None => fs::read_dir(&place.repository)
                 .and_then(|_| place.repository.canonicalize())
-                .map(Self::Directory),
+                .map(Files::Directory),
         };
-        opened.map_err(|error| TransferError::Repository {
-            repository: format!("repository {text}"),
-            source: RepositoryError::Open(error),
+        opened.map(|files| Self { files, passphrase: place.passphrase.clone() }).map_err(|error| {
+            TransferError::Repository {
+                repository: format!("repository {text}"),
+                source: RepositoryError::Open(error),
+            }
         })
     }
 
     /// A text that differs between places. Several repositories may take turns at one place.
     pub fn address(&self) -> String {
-        match self {
-            Self::Directory(_) => self.to_string(),
-            Self::Bucket(bucket) => format!("{self} {}", bucket.server()),
+        match &self.files {
+            Files::Directory(_) => self.to_string(),
+            Files::Bucket(bucket) => format!("{self} {}", bucket.server()),
         }
     }
 
@@ -93,20 +111,20 @@ impl Repository {
 
     /// Returns the files in one folder, or in all.
     pub fn list(&self, folder: Option<&str>) -> Result<Vec<Listed>, TransferError> {
-        let listed = match self {
-            Self::Bucket(bucket) => {
+        let listed = match &self.files {
+            Files::Bucket(bucket) => {
                 bucket.list(&folder.map_or_else(String::new, |folder| format!("{folder}/")))
             }
-            Self::Directory(path) => list_directory(path, folder),
+            Files::Directory(path) => list_directory(path, folder),
         };
         listed.map_err(|error| self.error(RepositoryError::List(error)))
     }
 
     /// Returns the content of a file, unless it is missing.
     pub fn get(&self, name: &str) -> Result<Option<Vec<u8>>, TransferError> {
-        let content = match self {
-            Self::Bucket(bucket) => bucket.get(name),
-            Self::Directory(path) => File::open(path.join(name)).and_then(|file| {
+        let content = match &self.files {
+            Files::Bucket(bucket) => bucket.get(name),
+            Files::Directory(path) => File::open(path.join(name)).and_then(|file| {
                 let mut content = Vec::new();
                 file.take(FILE_BYTES_MAX).read_to_end(&mut content).map(|_| content)
             }),
@@ -115,9 +133,9 @@ impl Repository {
     }
 
     pub fn put(&self, name: &str, content: &[u8]) -> Result<(), TransferError> {
-        let written = match self {
-            Self::Bucket(bucket) => bucket.put(name, content),
-            Self::Directory(path) => {
+        let written = match &self.files {
+            Files::Bucket(bucket) => bucket.put(name, content),
+            Files::Directory(path) => {
                 let file = path.join(name);
                 fs::create_dir_all(file.parent().unwrap_or(path))
                     .and_then(|()| File::open(path)?.sync_all())
@@ -129,9 +147,9 @@ impl Repository {
 
     /// A missing file is no error. Deletions reach stable media in their order.
     pub fn delete(&self, name: &str) -> Result<(), TransferError> {
-        let deleted = match self {
-            Self::Bucket(bucket) => bucket.delete(name),
-            Self::Directory(path) => {
+        let deleted = match &self.files {
+            Files::Bucket(bucket) => bucket.delete(name),
+            Files::Directory(path) => {
                 let file = path.join(name);
                 fs::remove_file(&file).and_then(|()| File::open(file.parent().unwrap_or(path))?.sync_all())
             }
@@ -145,7 +163,7 @@ impl Repository {
         folder: &str,
         is_meant: impl Fn(&str) -> bool,
     ) -> Result<(), TransferError> {
-        let Self::Bucket(bucket) = self else { return Ok(()) };
+        let Files::Bucket(bucket) = &self.files else { return Ok(()) };
         bucket
             .delete_versions(&format!("{folder}/"), is_meant)
             .map_err(|source| self.error(RepositoryError::VersionsKept { folder: folder.to_owned(), source }))

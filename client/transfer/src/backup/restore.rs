@@ -179,7 +179,7 @@ async fn fill(
     progress: &Meter,
 ) -> Result<(), TransferError> {
     job.begin_writing().await?;
-    let (disk, total, mut done) = (job.open(None).await?, chain.iter().map(Point::stored_bytes).sum(), 0);
+    let (disk, total, mut done) = (job.open(None).await?, chain.iter().map(Point::plain_bytes).sum(), 0);
     for point in chain {
         let report = |bytes| {
             job.keep_work();
@@ -265,6 +265,13 @@ fn find_chain(
                     let id = &point.id;
                     monitor.warn(format_args!(
                         "{volume} has lost data before point {id}; the last point before that was {volume}@{before}"
+                    ));
+                }
+                point.key(repository)?;
+                if point.seal.is_none() && repository.passphrase.is_some() {
+                    monitor.warn(format_args!(
+                        "{} is not encrypted, so the passphrase does not prove its origin",
+                        point.name()
                     ));
                 }
                 Ok((chain.into_iter().cloned().collect(), note_lacking(monitor, &catalog, point)))

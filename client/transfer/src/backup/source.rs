@@ -70,7 +70,7 @@ fn file_snapshot(snapshot: &str) -> Option<String> {
 }
 
 /// Other commands name the root of a file system as `home:/`, and clients of S3 a bucket as `s3://photos`.
-fn normal_form(text: &str) -> String {
+pub fn normal_form(text: &str) -> String {
     match text.strip_prefix("s3://") {
         Some(name) => format!("{}/", name.trim_end_matches('/')),
         None => {
@@ -107,7 +107,17 @@ pub async fn in_use(client: &ControlClient, monitor: &Monitor, text: &str) -> Re
     }
 }
 
-/// The same among the sources of a repository.
+/// Returns the full name of a source that exists, with the mark of its kind.
+pub async fn find_source(
+    client: &ControlClient,
+    monitor: &Monitor,
+    text: &str,
+) -> Result<String, TransferError> {
+    let source = in_use(client, monitor, text).await?;
+    status(client, &source).await.map(|_| source)
+}
+
+/// Like `in_use`, among the sources of a repository.
 pub fn saved(repository: &Repository, text: &str) -> Result<String, TransferError> {
     let source = normal_form(text);
     if SourceKind::of(&source) == SourceKind::Volume {

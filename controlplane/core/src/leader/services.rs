@@ -84,7 +84,9 @@ impl Services {
                 (Some(_), None) => false,
             }
         };
-        let Some(store) = stores.iter().find(needs_other) else { return self.remove_unused(now, state) };
+        let Some(store) = stores.iter().filter(|store| !store.is_standby).find(needs_other) else {
+            return self.remove_unused(now, state);
+        };
         self.steady.1 = now;
         let node = best(store).map_or(0, |best| best.node);
         Some(Command::Appoint(Appoint { store: store.id, replaces: store.appointment, node }))

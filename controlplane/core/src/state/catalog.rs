@@ -69,9 +69,10 @@ impl ClusterState {
             }
             Err(index) => index,
         };
+        let store = self.store_for(add, new, touched)?;
         let bucket = Bucket {
-            id: self.next_version().0,
-            store: self.store_for(add, new, touched)?,
+            id: self.new_bucket_id(store, touched),
+            store,
             name,
             conflicts: new.conflicts,
             created_unix_ms: add.created_unix_ms,
@@ -80,6 +81,16 @@ impl ClusterState {
         };
         self.change_catalog(touched).buckets.insert(index, bucket);
         Ok(Reply::Done)
+    }
+
+    /// The version of the next map, unless the store has come from a cluster with higher versions.
+    fn new_bucket_id(&mut self, store: u64, touched: &mut Touched) -> u64 {
+        let version = self.next_version().0;
+        let mut stores = self.change_catalog(touched).stores.iter_mut();
+        stores.find(|one| one.id == store && one.last_bucket_id >= version).map_or(version, |store| {
+            store.last_bucket_id += 1;
+            store.last_bucket_id
+        })
     }
 
     /// Returns the store of a new bucket. Creates it on first use.
@@ -101,6 +112,7 @@ impl ClusterState {
         if store.has_lost_data {
             return Err(StateError::StoreDataLost { store: store.describe() });
         }
+        self.check_not_standby(&self.map.volumes[&VolumeId(store.data_volume)])?;
         let present = self.object_store_status(store).policy;
         if !new.policy.is_empty() && present != policy {
             let problem = format!("it has policy {present}; for {policy}, name another store with --store");
@@ -115,7 +127,9 @@ impl ClusterState {
         remove: &RemoveBucketRequest,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        if let Some(index) = self.catalog.buckets.iter().position(|bucket| bucket.id == remove.bucket) {
+        let is_meant =
+            |bucket: &Bucket| bucket.id == remove.bucket && [0, bucket.store].contains(&remove.store);
+        if let Some(index) = self.catalog.buckets.iter().position(is_meant) {
             self.change_catalog(touched).buckets.remove(index);
         }
         Ok(Reply::Done)
@@ -226,8 +240,9 @@ impl ClusterState {
     }
 
     pub(super) fn appoint(&mut self, appoint: &Appoint, touched: &mut Touched) -> Result<Reply, StateError> {
-        let is_meant =
-            |store: &ObjectStore| (store.id, store.appointment) == (appoint.store, appoint.replaces);
+        let is_meant = |store: &ObjectStore| {
+            (store.id, store.appointment) == (appoint.store, appoint.replaces) && !store.is_standby
+        };
         let Some(index) = self.catalog.stores.iter().position(is_meant) else { return Ok(Reply::Done) };
         let (node, run) =
             self.catalog.process(appoint.node).map_or((0, 0), |process| (process.node, process.run));

@@ -285,6 +285,24 @@ pub enum StateError {
     CatalogExists { what: &'static str, name: String },
     #[error("the cluster has {max} {what}, which is the limit")]
     CatalogFull { what: &'static str, max: usize },
+    #[error("peer {name} does not exist; xsan-cli peer list shows the peers")]
+    PeerNotFound { name: String },
+    #[error("the token is used or has expired")]
+    PeerTokenInvalid,
+    #[error("mirror {name} does not exist; xsan-cli mirror list shows the mirrors")]
+    MirrorNotFound { name: String },
+    #[error("mirror {name}: {problem}")]
+    MirrorRefused { name: String, problem: String },
+    #[error("mirror {name} is taking or copying a point, or has just changed its term")]
+    MirrorBusy { name: String },
+    #[error("{object} belongs to mirror {mirror}, and this site is {role}")]
+    Standby { object: String, mirror: String, role: &'static str },
+    #[error("{object} belongs to mirror {mirror}")]
+    Mirrored { object: String, mirror: String },
+    #[error("object store {name} does not exist; xsan-cli bucket list shows the store of each bucket")]
+    ObjectStoreNotFound { name: String },
+    #[error("backup schedule {name} does not exist; xsan-cli backup schedule list shows the schedules")]
+    ScheduleNotFound { name: String },
     #[error("the cluster is not secure, so it has no users, tokens or certificates")]
     NotSecure,
     #[error("xsan-cli cluster secure has begun, and has not finished")]
@@ -349,6 +367,15 @@ impl StateError {
             Self::CatalogInvalid { .. } => Code::InvalidArgument,
             Self::CatalogExists { .. } => Code::AlreadyExists,
             Self::CatalogFull { .. } => Code::ClusterFull,
+            Self::PeerNotFound { .. }
+            | Self::MirrorNotFound { .. }
+            | Self::ObjectStoreNotFound { .. }
+            | Self::ScheduleNotFound { .. } => Code::NotFound,
+            Self::PeerTokenInvalid => Code::PeerTokenInvalid,
+            Self::MirrorRefused { .. } => Code::MirrorRefused,
+            Self::MirrorBusy { .. } => Code::Busy,
+            Self::Standby { .. } => Code::Standby,
+            Self::Mirrored { .. } => Code::Mirrored,
             Self::NotSecure => Code::ClusterOpen,
             Self::Securing | Self::AuthorityChanged => Code::SecuringUnfinished,
             Self::NotInvited { .. } => Code::TokenInvalid,
@@ -431,6 +458,13 @@ impl StateError {
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::NotInvited { name } => format!("node {name}"),
+            Self::PeerNotFound { name } => format!("peer {name}"),
+            Self::MirrorNotFound { name } | Self::MirrorRefused { name, .. } | Self::MirrorBusy { name } => {
+                format!("mirror {name}")
+            }
+            Self::Standby { object, .. } | Self::Mirrored { object, .. } => object.clone(),
+            Self::ObjectStoreNotFound { name } => format!("object store {name}"),
+            Self::ScheduleNotFound { name } => format!("backup schedule {name}"),
             Self::PoolStranded { name } | Self::BlocksLost { name } => format!("volume {name}"),
             Self::StoreDataLost { store } => store.clone(),
             Self::UserNotFound { name } => format!("user {name}"),
@@ -519,6 +553,7 @@ impl StateError {
             | Self::TooManyTasks
             | Self::TooManyPools
             | Self::NotSecure
+            | Self::PeerTokenInvalid
             | Self::Securing
             | Self::AuthorityChanged
             | Self::CatalogFull { .. }

@@ -83,7 +83,9 @@ impl ClusterState {
         self.file_snapshots(self.catalog.store(known.store)?).find(|snapshot| snapshot.known() == *known)
     }
 
+    /// Refuses a change of a file system that is frozen for a snapshot, or is a standby.
     fn check_not_frozen(&self, store: &ObjectStore) -> Result<(), StateError> {
+        self.check_not_standby(&self.map.volumes[&VolumeId(store.data_volume)])?;
         match self.map.volumes[&VolumeId(store.data_volume)].frozen {
             Some(_) => Err(StateError::FileSystemFrozen { name: store.name.clone() }),
             None => Ok(()),
@@ -96,6 +98,7 @@ impl ClusterState {
         store: &ObjectStore,
     ) -> Result<Vec<KnownFileSnapshot>, StateError> {
         self.check_not_frozen(store)?;
+        self.check_not_mirrored(VolumeId(store.data_volume), store.describe())?;
         let (going, left): (Vec<_>, Vec<_>) =
             self.file_snapshots(store).partition(|one| self.is_scheduled(one.data));
         let Some(first) = left.first() else { return Ok(going.iter().map(FileSnapshot::known).collect()) };
@@ -152,9 +155,9 @@ impl ClusterState {
             return Ok(Reply::Done);
         }
         self.check_store_count()?;
-        let (id, kind, name) = (self.next_version().0, StoreKind::Files.into(), name.clone());
-        let mut store =
-            ObjectStore { id, name, appointment: id, kind, created_unix_ms, ..Default::default() };
+        let (id, kind, name) = (self.new_store_id(touched), StoreKind::Files.into(), name.clone());
+        let appointment = self.next_version().0;
+        let mut store = ObjectStore { id, name, appointment, kind, created_unix_ms, ..Default::default() };
         store.snapshot = data.0;
         let mut clone = |snapshot: VolumeId, name| {
             let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms, request };
@@ -187,6 +190,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let Some(snapshot) = self.known_file_snapshot(known) else { return Ok(Reply::Done) };
+        self.check_not_mirrored(snapshot.data.id, format!("snapshot {}", snapshot.name))?;
         let is_open = |store: &ObjectStore| store.kind() == StoreKind::Files && store.name == snapshot.name;
         let (open, snapshots) = (self.catalog.stores.iter().position(is_open), snapshot.volumes());
         open.into_iter().for_each(|index| self.remove_store(index, touched));
@@ -201,10 +205,11 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let Some(snapshot) = self.known_file_snapshot(known) else { return Ok(Reply::Done) };
         self.check_not_frozen(snapshot.store)?;
-        let id = self.next_version().0;
-        let new = ObjectStore { id, appointment: id, node: 0, run: 0, ..snapshot.store.clone() };
+        let (old, snapshots) = (snapshot.store.clone(), snapshot.volumes());
+        let (id, appointment) = (self.new_store_id(touched), self.next_version().0);
+        let new = ObjectStore { id, appointment, node: 0, run: 0, ..old };
         let names = [new.metadata_name(), new.data_name()];
-        for ((snapshot, volume), name) in snapshot.volumes().into_iter().zip(volumes(&new)).zip(names) {
+        for ((snapshot, volume), name) in snapshots.into_iter().zip(volumes(&new)).zip(names) {
             self.fence_all(volume, touched);
             self.return_to(snapshot, touched)?;
             self.set_name(volume, &name, touched);

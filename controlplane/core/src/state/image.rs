@@ -42,6 +42,7 @@ pub enum Key {
     Catalog,
     Roster,
     Nvme,
+    Mirror(u32),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,6 +64,7 @@ impl Key {
             Self::Catalog => (b'c', 0),
             Self::Roster => (b's', 0),
             Self::Nvme => (b'e', 0),
+            Self::Mirror(number) => (b'm', number),
             Self::Node(id) => (b'n', id.0),
             Self::Pool(id) => (b'p', u32::from(id.0)),
             Self::Group(id) => (b'g', id.0),
@@ -99,6 +101,9 @@ impl ClusterState {
         records.extend(touched.catalog.then(|| (Key::Catalog, Some(self.catalog.encode_to_vec()))));
         records.extend(touched.roster.then(|| (Key::Roster, Some(self.roster().encode_to_vec()))));
         records.extend(touched.nvme.then(|| (Key::Nvme, Some(self.nvme.encode_to_vec()))));
+        let mirror =
+            |number: &u32| (Key::Mirror(*number), self.mirrors.get(number).map(|one| one.encode_to_vec()));
+        records.extend(touched.mirrors.iter().map(mirror));
         records
     }
 
@@ -115,6 +120,7 @@ impl ClusterState {
             catalog: self.has_catalog(),
             roster: self.has_roster(),
             nvme: self.nvme.version != 0,
+            mirrors: self.mirrors.keys().copied().collect(),
         }
     }
 
@@ -132,6 +138,7 @@ impl ClusterState {
             catalog: self.has_catalog().then(|| self.catalog().clone()),
             roster: self.has_roster().then(|| self.roster().clone()),
             nvme: (self.nvme.version != 0).then(|| (*self.nvme).clone()),
+            mirrors: self.mirrors().cloned().collect(),
         }
     }
 
@@ -157,6 +164,7 @@ impl ClusterState {
         image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
         state.catalog = image.catalog.unwrap_or_default().into();
         state.nvme = image.nvme.unwrap_or_default().into();
+        image.mirrors.into_iter().for_each(|mirror| state.load_mirror(mirror));
         state.identities = Identities::load(image.roster.unwrap_or_default());
         state.check()?;
         Ok(state)
@@ -179,6 +187,7 @@ impl ClusterState {
                 Some(b'c') => state.catalog = Arc::new(decode(value)?),
                 Some(b's') => state.identities = Identities::load(decode(value)?),
                 Some(b'e') => state.nvme = Arc::new(decode(value)?),
+                Some(b'm') => state.load_mirror(decode(value)?),
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
             }
@@ -199,6 +208,8 @@ impl ClusterState {
             return Err(ImageError::Field { field: "roster" });
         } else if self.check_nvme().is_err() {
             return Err(ImageError::Field { field: "nvme" });
+        } else if self.check_mirror_references().is_err() {
+            return Err(ImageError::Field { field: "mirrors" });
         }
         let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =
@@ -308,6 +319,7 @@ impl ClusterState {
             ends_clean: private.ends_clean,
             is_unopened: private.is_unopened,
             accepted_losses: private.accepted_losses,
+            mirror: private.mirror,
             earlier: self.earlier.get(&id).cloned(),
         })
     }
@@ -437,6 +449,7 @@ impl ClusterState {
             ends_clean: record.ends_clean,
             is_unopened: record.is_unopened,
             accepted_losses: record.accepted_losses,
+            mirror: record.mirror,
         };
         self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
         self.clients.load(volume.id, record.clients);
@@ -445,6 +458,10 @@ impl ClusterState {
         self.volumes.insert(volume.id, private);
         self.map.volumes.insert(volume.id, volume);
         Ok(())
+    }
+
+    fn load_mirror(&mut self, mirror: proto::Mirror) {
+        self.mirrors.insert(mirror.number, Arc::new(mirror));
     }
 
     fn load_policy(&mut self, record: proto::PolicyRecord) -> Result<(), ImageError> {

@@ -70,6 +70,7 @@ impl ClusterState {
         volumes::check(self)?;
         catalog::check(self)?;
         self.check_nvme()?;
+        self.check_mirrors()?;
         self.policies.check()?;
         self.identities.check(&self.map)?;
         self.claims.check(&self.map)?;

@@ -15,6 +15,7 @@
 //! ARCHITECTURE.md explains why Raft holds only the configuration.
 
 pub mod attach;
+mod backups;
 mod catalog;
 pub mod clients;
 mod cold;
@@ -36,6 +37,7 @@ mod lists;
 pub mod locks;
 mod losses;
 mod maintenance;
+pub mod mirrors;
 mod moves;
 mod node;
 mod nvme;
@@ -63,7 +65,7 @@ use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
 use xsan_protocol::placement::Candidate;
 use xsan_protocol::proto::{
-    Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, NvmeTable, Voting,
+    Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, Mirror, NvmeTable, Voting,
 };
 
 pub use settings::Settings;
@@ -111,6 +113,8 @@ pub struct ClusterState {
     nvme: Arc<NvmeTable>,
     /// The newest map that `ClusterMap::nvme_known` has to reach.
     nvme_awaited: MapVersion,
+    /// By their numbers.
+    mirrors: OrdMap<u32, Arc<Mirror>>,
     identities: Identities,
     settings: Settings,
     distrust: Arc<Distrust>,
@@ -142,6 +146,7 @@ impl Default for ClusterState {
             catalog: Arc::default(),
             nvme: Arc::default(),
             nvme_awaited: MapVersion(0),
+            mirrors: OrdMap::new(),
             identities: Identities::default(),
             settings: Settings::default(),
             distrust: Arc::default(),
@@ -206,6 +211,8 @@ struct VolumePrivate {
     spared_until_unix_ms: u64,
     /// How often an operator has accepted a loss of its data.
     accepted_losses: u32,
+    /// The number of the mirror that has it as a member, or in a point. 0: none.
+    mirror: u32,
 }
 
 /// Whether a node is being removed from the cluster, and how.
@@ -248,6 +255,7 @@ pub struct Touched {
     pub catalog: bool,
     pub roster: bool,
     pub nvme: bool,
+    pub mirrors: BTreeSet<u32>,
 }
 
 impl Touched {
@@ -257,6 +265,7 @@ impl Touched {
             && self.groups.is_empty()
             && self.volumes.is_empty()
             && self.policies.is_empty()
+            && self.mirrors.is_empty()
             && self.lineages.is_empty();
         no_object && !self.settings && !self.catalog && !self.roster && !self.nvme
     }
@@ -272,6 +281,7 @@ impl Touched {
         self.catalog |= other.catalog;
         self.roster |= other.roster;
         self.nvme |= other.nvme;
+        self.mirrors.extend(other.mirrors);
     }
 }
 

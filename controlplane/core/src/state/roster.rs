@@ -3,9 +3,10 @@
 //! Invariant: the access keys of a user end with the user.
 
 mod identities;
+mod peers;
 
 use xsan_protocol::proto::change_roster::Change;
-use xsan_protocol::proto::{ChangeRoster, Roster};
+use xsan_protocol::proto::{ChangeRoster, Roster, Site};
 
 use super::command::{CommandError, Reply};
 use super::error::StateError;
@@ -18,6 +19,10 @@ impl ClusterState {
         self.identities.roster()
     }
 
+    pub fn peer(&self, name: &str) -> Result<&Site, StateError> {
+        self.roster().peer(name).ok_or_else(|| StateError::PeerNotFound { name: name.to_owned() })
+    }
+
     pub(super) fn change_roster(
         &mut self,
         command: &ChangeRoster,
@@ -25,12 +30,21 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let change = command.change.as_ref().ok_or(CommandError::Field { field: "change" })?;
         let user_count = self.roster().users.len();
+        if let Change::RemovePeer(name) = change
+            && let Some(mirror) = self.mirrors().find(|mirror| mirror.peer == *name)
+        {
+            let problem = format!("it needs peer {name}; delete the mirror first");
+            return Err(StateError::MirrorRefused { name: mirror.name.clone(), problem });
+        }
         self.identities.change(change, &self.map, &mut Edit::new(self.next_version(), touched))?;
         if let Change::RemoveUser(user) = change
             && self.roster().users.len() < user_count
             && self.catalog.keys.iter().any(|key| key.user == user.name)
         {
             self.change_catalog(touched).keys.retain(|key| key.user != user.name);
+        }
+        if self.catalog.has_peers == self.roster().peers.is_empty() {
+            self.change_catalog(touched).has_peers = !self.roster().peers.is_empty();
         }
         Ok(Reply::Done)
     }

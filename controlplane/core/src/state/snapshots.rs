@@ -84,7 +84,7 @@ impl ClusterState {
     /// Whether a snapshot of the volume can begin now, and may have data.
     pub fn is_worth_a_snapshot(&self, volume: &Volume) -> bool {
         if self.scheduled_file_system(volume).is_some() {
-            return volume.frozen.is_none();
+            return volume.frozen.is_none() && self.check_not_standby(volume).is_ok();
         }
         let is_unopened = self.volumes.get(&volume.id).is_some_and(|private| private.is_unopened);
         !is_unopened && self.changeable(volume.id).is_ok() && self.check_no_task(volume).is_ok()
@@ -199,6 +199,7 @@ impl ClusterState {
             self.map.volumes.get_mut(id).expect("a frozen volume is not deleted").frozen = None;
             touched.volumes.insert(*id);
         }
+        self.on_point_taken(request, taken && has_ids, touched);
         Ok(Reply::Done)
     }
 
@@ -417,6 +418,7 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let (_, volume) = self.snapshot(id)?;
         let present = self.changeable(volume)?;
+        self.check_not_standby(present)?;
         self.check_not_held(present, 0)?;
         self.check_no_running_task(present)?;
         if !present.attached_nodes.is_empty() {

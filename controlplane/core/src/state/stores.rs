@@ -4,6 +4,7 @@
 //! - Each store has its two volumes. No command for volumes changes or deletes these.
 //! - Both volumes of a store have the same policy, and are in the same pool once their moves have ended.
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::limits::{BUCKET_NAME_BYTES, GROUPS_PER_POOL, OBJECT_STORES_MAX, VOLUME_BYTES_MAX};
 use xsan_protocol::map::{Access, Durability};
@@ -68,6 +69,15 @@ impl ClusterState {
         Err(StateError::CatalogFull { what, max: OBJECT_STORES_MAX })
     }
 
+    /// The version of the next map, unless a command of a mirror has needed several ids.
+    pub(super) fn new_store_id(&mut self, touched: &mut Touched) -> u64 {
+        let id = self.next_version().0.max(self.catalog.last_store_id + 1);
+        if self.feature_level() >= FeatureLevel::MIRRORS {
+            self.change_catalog(touched).last_store_id = id;
+        }
+        id
+    }
+
     /// Creates a store with its volumes, and returns its id.
     pub(super) fn add_store(&mut self, new: &NewStore, touched: &mut Touched) -> Result<u64, StateError> {
         let (what, name) = (new.kind.noun(), new.name.to_owned());
@@ -78,9 +88,9 @@ impl ClusterState {
             return Err(StateError::CatalogInvalid { what, name, problem });
         }
         self.check_store_count()?;
-        let (id, kind, created_unix_ms) = (self.next_version().0, new.kind.into(), new.created_unix_ms);
-        let mut store =
-            ObjectStore { id, name, appointment: id, kind, created_unix_ms, ..Default::default() };
+        let (id, kind, created_unix_ms) = (self.new_store_id(touched), new.kind.into(), new.created_unix_ms);
+        let appointment = self.next_version().0;
+        let mut store = ObjectStore { id, name, appointment, kind, created_unix_ms, ..Default::default() };
         let volume = |name, access| NewVolume {
             name,
             size_bytes: VOLUME_BYTES_MAX,

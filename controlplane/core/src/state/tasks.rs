@@ -40,6 +40,10 @@ impl ClusterState {
         if self.feature_level() < FeatureLevel::TASKS {
             return Ok(());
         }
+        if let Some(decision) = self.check_mirror_open(volume, owner) {
+            return decision;
+        }
+        self.check_not_standby(volume)?;
         self.check_internal_open(volume, owner)?;
         self.check_exclusive_export(volume, owner)?;
         let refusing =
@@ -54,8 +58,9 @@ impl ClusterState {
             .map_or(Ok(()), |number| Err(StateError::TaskEnded { number }))
     }
 
-    /// Refuses a use of a volume's content while a task holds the volume, or has left it incomplete.
+    /// Refuses a use of a volume's content while a task or a standby holds the volume, or a task has left it incomplete.
     pub(super) fn check_no_task(&self, volume: &Volume) -> Result<(), StateError> {
+        self.check_not_standby(volume)?;
         self.tasks.other_writing(volume.id).map_or(Ok(()), |task| Err(self.refused_by(task, volume)))
     }
 
@@ -110,6 +115,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Option<Task>, StateError> {
         self.changeable(volume.id)?;
+        self.check_not_standby(volume)?;
         if let Some(earlier) = self.tasks.writing(volume.id).cloned() {
             if !earlier.is_interrupted
                 && (earlier.number, earlier.reports) != (begin.replaces, begin.replaces_reports)

@@ -62,6 +62,7 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let id = VolumeId(begin.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_not_standby(volume)?;
         if self.needs_truncation(volume) && volume.erasing_since.is_none() {
             self.truncate(id, touched)?;
         }

@@ -373,6 +373,12 @@ impl ClusterState {
         let id = VolumeId(command.volume);
         let volume = self.map.volumes.get(&id).filter(|volume| !is_internal(&volume.name));
         let volume = volume.ok_or(StateError::VolumeIdNotFound { id })?;
+        self.check_not_standby(volume)?;
+        // libvirt deletes files without knowing of mirrors.
+        if !volume.name.contains('/') || volume.snapshot_of.is_some() {
+            let noun = if volume.snapshot_of.is_some() { "snapshot" } else { "volume" };
+            self.check_not_mirrored(id, format!("{noun} {}", volume.name))?;
+        }
         self.check_not_held(volume, 0)?;
         self.check_no_running_task(volume)?;
         if !volume.attached_nodes.is_empty() {
@@ -382,6 +388,9 @@ impl ClusterState {
         self.check_no_absent_client(volume)?;
         for snapshot in Vec::from_iter(self.deleted_with(volume).map(|snapshot| snapshot.id.0)) {
             self.delete_volume(&DeleteVolume { volume: snapshot }, touched)?;
+        }
+        if self.mirror_of(id).is_some() {
+            return self.delete_mirrored_file(id, touched).map(|()| Reply::Done);
         }
         let volume = &self.map.volumes[&id];
         self.check_unused(volume)?;
@@ -413,6 +422,7 @@ impl ClusterState {
         let (id, name) = (VolumeId(command.volume), command.name.as_str());
         self.check_volume_name(name)?;
         let volume = self.changeable(id)?;
+        self.check_not_standby(volume)?;
         if !volume.libvirt_pool.is_empty() {
             // The parent of a pool is no file itself.
             check_name("volume", name)?;

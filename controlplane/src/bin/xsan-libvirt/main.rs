@@ -64,6 +64,10 @@ fn run(request: Request) -> Result<(), Failure> {
             let found = find(connection, &guest)?;
             answer(found.map(|guest| describe::guest(connection, &guest, with_backing)).transpose()?)
         }
+        Request::Definition { guest } => {
+            let flags = virt::sys::VIR_DOMAIN_XML_INACTIVE;
+            answer(existing(connection, &guest)?.get_xml_desc(flags)?)
+        }
         Request::IsLeaving { guest } => answer(describe::is_leaving(&existing(connection, &guest)?)?),
         Request::FailedDisks { guest } => answer(describe::failed_disks(&existing(connection, &guest)?)?),
         Request::Resume { guest } => {

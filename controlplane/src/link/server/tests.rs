@@ -29,7 +29,17 @@ async fn server(directory: &Path) -> LinkServer {
     let link = Arc::default();
     let guests = Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), directory.to_owned());
     let probes = Probes::new(handle.clone(), channels.addresses.clone(), Default::default(), 0);
-    LinkServer { link, handle, leader, channels, cluster_id: "c1".into(), record, guests, probes }
+    LinkServer {
+        link,
+        handle,
+        leader,
+        channels,
+        cluster_id: "c1".into(),
+        record,
+        guests,
+        probes,
+        asked_peers: Default::default(),
+    }
 }
 
 /// Founds the cluster, and registers the node, its data process and a volume.

@@ -1,4 +1,4 @@
-// The views of nodes, volumes, buckets, file systems, tasks and events.
+// The views of nodes, volumes, buckets, file systems, mirrors, tasks and events.
 // A view names its sources with their queries, and makes its content from their answers. `head` is made only once.
 
 import { cancelTask, createVolume, deleteSnapshot, nodeButtons, volumeButtons } from './actions.js';
@@ -180,6 +180,29 @@ export const files = () => ({
   render: ({ status }) => status && section(null,
     table('File systems', status.file_systems, [['Name', (row) => row.name, 'long'], ...storeColumns],
       'The cluster has no file systems. xsan-cli fs create makes one.')),
+});
+
+export const mirrors = () => ({
+  head: title('Mirrors and backups'),
+  sources: { mirrors: {} },
+  render: ({ mirrors }) => mirrors && [
+    section('Mirrors', table('Mirrors', mirrors.mirrors, [
+      ['Name', (row) => row.name, 'long'],
+      ['This site', (row) => row.role],
+      ['Peer', (row) => row.peer],
+      ['State', (row) => badge(row.state)],
+      ['Age of the newest point', (row) => (row.newest ? duration(row.age_ms) : 'no point'), 'number'],
+      ['Transfer', (row) => row.percent != null && meter(row.percent / 100, 'Done', '')],
+      ['Problem', (row) => row.problem, 'long'],
+    ], 'The cluster has no mirrors. xsan-cli mirror create makes one.')),
+    section('Backup schedules', table('Backup schedules', mirrors.backups, [
+      ['Name', (row) => row.name, 'long'],
+      ['Repository', (row) => row.repository, 'long'],
+      ['State', (row) => badge(row.state)],
+      ['Age of the last backup', (row) => (row.point ? duration(row.age_ms) : 'no backup'), 'number'],
+      ['Problem', (row) => row.problem, 'long'],
+    ], 'The cluster has no schedules. xsan-cli backup schedule create makes one.')),
+  ],
 });
 
 export const tasks = () => ({

@@ -57,8 +57,8 @@ export function duration(ms) {
 
 const TONES = {
   good: ['healthy', 'up', 'ok', 'running'],
-  info: ['info', 'leader', 'voter', 'maintenance', 'leaving', 'resyncing', 'waiting', 'reversing'],
-  warning: ['warning', 'degraded', 'unknown', 'incomplete', 'stalled', 'interrupted', 'fenced', 'errors'],
+  info: ['info', 'leader', 'voter', 'maintenance', 'leaving', 'resyncing', 'waiting', 'reversing', 'standby', 'starting', 'paused'],
+  warning: ['warning', 'degraded', 'unknown', 'incomplete', 'stalled', 'interrupted', 'fenced', 'errors', 'late', 'failing', 'failover'],
 };
 
 /** A state. One that no list has is an error. */

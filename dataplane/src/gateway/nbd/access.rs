@@ -103,7 +103,7 @@ impl<'a> Access<'a> {
         let Some(peer) = &self.peer else { return Ok(()) };
         let view = self.guard.trust.view();
         let caller = peer.caller(&view.roster);
-        let uses_any = || !matches!(caller.role(), Role::Stranger | Role::Viewer);
+        let uses_any = || !matches!(caller.role(), Role::Stranger | Role::Viewer | Role::Peer);
         if export.map_or_else(uses_any, |export| may_open(&caller, &view.roster, export)) {
             return Ok(());
         }

@@ -79,17 +79,20 @@ impl Terms {
     }
 }
 
-/// The last terms that this server has seen, by the ids of their buckets.
+/// The ids of a store and of a bucket. A store that has come from another cluster brings its own ids of buckets.
+pub type BucketId = (u64, u64);
+
+/// The last terms that this server has seen, by their buckets.
 #[derive(Default)]
-pub struct Kept(Mutex<HashMap<u64, Arc<Terms>>>);
+pub struct Kept(Mutex<HashMap<BucketId, Arc<Terms>>>);
 
 impl Kept {
-    pub fn get(&self, id: u64) -> Option<Arc<Terms>> {
+    pub fn get(&self, id: BucketId) -> Option<Arc<Terms>> {
         lock(&self.0).get(&id).cloned()
     }
 
     /// Returns the terms of a record, and keeps them.
-    pub fn learn(&self, id: u64, bucket: &str, record: &BucketRecord) -> Arc<Terms> {
+    pub fn learn(&self, id: BucketId, bucket: &str, record: &BucketRecord) -> Arc<Terms> {
         if let Some(known) = self.get(id).filter(|known| known.revision == record.revision) {
             return known;
         }

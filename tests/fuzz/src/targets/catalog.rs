@@ -53,7 +53,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
     vec![
         add_bucket("logs", "logs"),
         add_file_system("work"),
-        Command::RemoveBucket(proto::RemoveBucketRequest { bucket }),
+        Command::RemoveBucket(proto::RemoveBucketRequest { bucket, store: 0 }),
         Command::RemoveObjectStore(RemoveObjectStore { store }),
         Command::AddKey(proto::AccessKey {
             name: "backup".into(),

@@ -111,6 +111,7 @@ fn assert_all_refused(caller: &str, outcomes: Vec<Outcome>) {
                 [Unauthenticated, PermissionDenied, Unimplemented].contains(&status.code())
                     || status.message().starts_with("error 115 ")
                     || path.ends_with("/Join")
+                    || path.ends_with("/Pair")
             }
             Ok(_) => path.ends_with("/GetAuthority"),
         };
@@ -195,6 +196,40 @@ fn strangers_deleted_users_and_removed_nodes_get_nothing() {
         Ok(if is_there { Look::NotYet("it runs".to_owned()) } else { Look::Done(()) })
     };
     until("a sealed heartbeat to end the node", SETTLE_DEADLINE, look).unwrap();
+}
+
+#[test]
+fn a_peer_gets_nothing_but_its_mirrors() {
+    let sites = crate::mirrors::start([2, 1]);
+    let [cluster, other] = &sites.clusters;
+    ask(cluster, "volume create --name shared --size 4MiB");
+    ask(cluster, "mirror create shared shared --to site-b --every 1h");
+    sites.sync(0, "shared").unwrap();
+    fill(cluster);
+    let before = state(cluster);
+
+    let authority = Directory::of(&cluster.node(0).data_dir).roster().unwrap().authority.unwrap().certificate;
+    let key = Directory::of(&other.node(0).data_dir).node_key().unwrap();
+    let mut peer = Caller::new("a peer", Dialer::with_key(&key, None, &authority).unwrap());
+    let is_for_peers = |one: &Outcome| {
+        ["/ReadMirrors", "/DemoteMirror", "/ReadPoint"].iter().any(|call| one.0.ends_with(call))
+    };
+    let (own, others): (Vec<_>, _) =
+        call_all(cluster, &peer.dialer, &["absent"]).into_iter().partition(is_for_peers);
+    assert!(
+        own.iter().any(|(.., result)| result.as_ref().is_ok_and(|reply| reply.contains("shared"))),
+        "{own:?}"
+    );
+    assert!(own.iter().all(|(.., result)| !text_of(result).contains(NAME)), "{own:?}");
+    assert_all_refused(peer.name, others);
+    assert_eq!(peer.reach(cluster), Reach::default());
+    assert_eq!(state(cluster), before);
+
+    ask(cluster, "peer revoke site-b");
+    assert_all_refused("a revoked peer", call_all(cluster, &peer.dialer, &["absent"]));
+    let token = other.cli_json(&["peer", "token", "site-a"]).unwrap();
+    ask(cluster, &format!("peer add site-b {} --replace", token["token"].as_str().unwrap()));
+    sites.sync(0, "shared").unwrap();
 }
 
 #[test]

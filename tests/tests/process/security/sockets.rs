@@ -39,10 +39,17 @@ const NOBODY: u32 = 65534;
 fn listening(cluster: &Cluster, kinds: &[&str]) -> Vec<Vec<String>> {
     let pids = ["xsan-control", "xsan-data", "xsan-meta"]
         .map(|name| format!("pid={},", cluster.node(0).child(name).unwrap().pid));
-    let sockets = run("ss", ["--listening", "--numeric", "--processes", "--no-header"].iter().chain(kinds));
+    let network = format!("--net=/proc/{}/ns/net", cluster.node(0).child("xsan-control").unwrap().pid);
+    let list = [&network, "ss", "--listening", "--numeric", "--processes", "--no-header"];
+    let sockets = run("nsenter", list.iter().chain(kinds));
     let sockets = sockets.unwrap().stdout;
     let own = sockets.lines().filter(|line| pids.iter().any(|pid| line.contains(pid)));
     own.map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
+}
+
+/// A node behind a switch has an address that this namespace cannot bind.
+fn own_address(node: SocketAddr) -> std::net::IpAddr {
+    if node.ip().is_loopback() { node.ip() } else { std::net::Ipv4Addr::UNSPECIFIED.into() }
 }
 
 /// The Unix sockets of the first node, as paths below the cluster's directory.
@@ -201,7 +208,7 @@ impl Caller {
         let (node, body) = (cluster.node(0), Some(heartbeat::Body::Removed(Removed { node: 1 })));
         let beat = Heartbeat { cluster: node.cluster_id().unwrap().digest(), body }.encode_to_vec();
         let sealed = self.seals.as_mut().map(|seals| seals.seal(&beat, 1).unwrap());
-        let socket = UdpSocket::bind((node.control.ip(), 0)).unwrap();
+        let socket = UdpSocket::bind((own_address(node.control), 0)).unwrap();
         socket.send_to(&sealed.unwrap_or(beat), node.control).unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         socket.recv(&mut [0; 2000]).is_ok()

@@ -11,8 +11,18 @@ fn view(point: &PointInfo) -> Value {
     json!({
         "volume": point.volume, "point": point.id, "base": point.base, "created_unix_ms": point.created_unix_ms,
         "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes, "cluster": point.cluster,
-        "volume_created_unix_ms": point.volume_created_unix_ms,
+        "volume_created_unix_ms": point.volume_created_unix_ms, "is_encrypted": point.is_encrypted,
     })
+}
+
+pub fn deleted(points: &[PointInfo], is_dry: bool, as_json: bool) -> String {
+    if as_json {
+        return format!("{:#}", Value::from_iter(points.iter().map(view)));
+    }
+    let verb = if is_dry { "would be deleted" } else { "deleted" };
+    let line =
+        |point: &PointInfo| format!("{}@{} {verb}, {}", point.volume, point.id, Amount(point.stored_bytes));
+    Vec::from_iter(points.iter().map(line)).join("\n")
 }
 
 fn kind(base: Option<&str>) -> String {

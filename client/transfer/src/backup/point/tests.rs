@@ -21,13 +21,14 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         accepted_losses: 0,
         parts: Vec::new(),
         tree_part: None,
+        seal: None,
     }
 }
 
 #[test]
 fn every_flipped_bit_is_found() {
     let directory = tempfile::tempdir().expect("a directory");
-    let repository = Repository::Directory(directory.path().into());
+    let repository = Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
     let (volume, id) = ("pool/../a b".to_owned(), "p".to_owned());
     let head = ChangesHead {
         volume: volume.clone(),

@@ -62,7 +62,9 @@ fn a_point_that_is_listed_but_missing_is_damaged() {
         true => ("200 OK", page(POINT)),
         false => ("404 X", "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
     });
-    let catalog = Catalog::read(&Repository::Bucket(bucket.into()), Some("vm")).expect("readable");
+    let catalog =
+        Catalog::read(&Repository::from(crate::backup::repository::Files::Bucket(bucket.into())), Some("vm"))
+            .expect("readable");
     assert_eq!(catalog.damaged, ["vm/p.point"]);
 }
 

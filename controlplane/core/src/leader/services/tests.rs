@@ -88,7 +88,7 @@ fn a_restart_or_maintenance_ends_an_appointment() {
 fn a_store_outlives_its_last_bucket_for_a_while() {
     let mut rig = Rig::new();
     let bucket = rig.state.catalog().buckets[0].id;
-    rig.state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket }));
+    rig.state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket, store: 0 }));
     assert_eq!(rig.after(MOMENT, ALL).len(), 3);
     assert_eq!(rig.after(OBJECT_STORE_UNUSED_MAX, ALL).len(), 2);
 }

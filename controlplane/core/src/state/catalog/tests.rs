@@ -66,7 +66,7 @@ fn a_store_is_removed_only_without_buckets() {
     let remove = Command::RemoveObjectStore(RemoveObjectStore { store: bucket.store });
     state.apply(&remove);
     assert_eq!(state.map().volumes.len(), 3);
-    state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket: bucket.id }));
+    state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket: bucket.id, store: 0 }));
     state.apply(&remove);
     assert_eq!((state.map().volumes.len(), state.catalog().stores.len()), (1, 0));
 }

@@ -17,6 +17,7 @@ use xsan_protocol::map::{ClusterMap, Node};
 use xsan_protocol::proto::change_roster::{AddUserKey, Change, Invite};
 use xsan_protocol::proto::{NodeKey, Rights, Role, Roster, SecureClusterRequest, Stage, User};
 
+use super::peers;
 use crate::state::command::{AddNode, CommandError};
 use crate::state::error::StateError;
 use crate::state::image::Key;
@@ -76,6 +77,15 @@ impl Identities {
             Change::AddUserKey(add) => self.add_user_key(add, edit)?,
             Change::RemoveUser(user) => self.remove_user(user, edit),
             Change::Invite(invite) => self.invite(invite, edit)?,
+            Change::InvitePeer(invite) => peers::invite(self.edit(edit), invite)?,
+            Change::AdmitPeer(admit) => peers::admit(self.edit(edit), admit)?,
+            Change::AddPeer(add) => {
+                peers::add(self.edit(edit), add.site.clone().unwrap_or_default(), add.replaces)?
+            }
+            Change::SetPeerNodes(site) => peers::set_nodes(self.edit(edit), site)?,
+            Change::SetPeerPolicy(site) => peers::set_policy(self.edit(edit), site)?,
+            Change::RevokePeer(name) => peers::revoke(self.edit(edit), name),
+            Change::RemovePeer(name) => self.edit(edit).peers.retain(|peer| peer.name != *name),
         }
         Ok(())
     }
@@ -205,7 +215,9 @@ impl Identities {
     /// An operator who loses its keys could come back as a node. It may know any token, so all of them end.
     fn end_invitations_of(&mut self, user: usize, edit: &mut Edit<'_>) {
         if self.0.users[user].rights.as_ref().is_some_and(|rights| rights.role() == Role::Operator) {
-            self.edit(edit).invitations.clear();
+            let roster = self.edit(edit);
+            roster.invitations.clear();
+            roster.peer_invitations.clear();
         }
     }
 
@@ -297,7 +309,7 @@ fn check_rights(what: &'static str, name: &str, rights: Option<&Rights>) -> Resu
         Role::Tenant => return check_name("prefix", &rights.prefix),
         Role::Viewer | Role::Operator if rights.prefix.is_empty() => return Ok(()),
         Role::Viewer | Role::Operator => "only a tenant has a prefix".to_owned(),
-        Role::Stranger | Role::Node => "its role must be operator, viewer or tenant".to_owned(),
+        Role::Stranger | Role::Node | Role::Peer => "its role must be operator, viewer or tenant".to_owned(),
     };
     Err(StateError::CatalogInvalid { what, name: name.to_owned(), problem })
 }

@@ -132,7 +132,7 @@ fn a_policy_in_use_names_the_store_and_the_command_that_frees_it() {
         "policy three is used by object store default; run xsan-cli bucket set aaa --policy POLICY --related"
     );
     let bucket = state.catalog.buckets[0].id;
-    state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket }));
+    state.apply(&Command::RemoveBucket(RemoveBucketRequest { bucket, store: 0 }));
     assert!(delete(&mut state).contains("wait a minute"));
     set(&mut state, "default", false);
     state.apply(&sample::add_file_system("home", "three"));

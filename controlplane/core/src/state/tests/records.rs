@@ -202,7 +202,7 @@ fn commands_and_replies_survive_their_encoding() {
         Command::EndScrubs(EndScrubs { unix_ms: 8, scrubs: vec![(&scrub_end(GroupId(7), 6)).into()] }),
         sample::add_bucket("photos", "gold", "cold"),
         sample::add_file_system("home", "gold"),
-        Command::RemoveBucket(proto::RemoveBucketRequest { bucket: 7 }),
+        Command::RemoveBucket(proto::RemoveBucketRequest { bucket: 7, store: 0 }),
         Command::RemoveObjectStore(RemoveObjectStore { store: 8 }),
         Command::AddKey(proto::AccessKey {
             name: "backup".into(),
@@ -246,6 +246,11 @@ fn commands_and_replies_survive_their_encoding() {
             token: "b".into(),
         }),
         Command::EndNvmePaths(proto::command::EndNvmePaths { nodes: vec![1] }),
+        Command::ChangeMirror(Box::new(proto::MirrorCommand {
+            id: 1,
+            step: Some(proto::mirror_command::Step::TakePoint(2)),
+            ..Default::default()
+        })),
         Command::ConfirmNvme(proto::command::ConfirmNvme { version: 9 }),
         Command::RemoveWebhook(proto::DeleteWebhookRequest { name: "a".into() }),
     ];

@@ -286,7 +286,9 @@ impl History {
                 Command::CloseFileSnapshot(proto::ResignRequest { store, appointment: one.appointment })
             }
             _ if one.kind() == StoreKind::Objects => match catalog.buckets.first() {
-                Some(bucket) => Command::RemoveBucket(proto::RemoveBucketRequest { bucket: bucket.id }),
+                Some(bucket) => {
+                    Command::RemoveBucket(proto::RemoveBucketRequest { bucket: bucket.id, store: 0 })
+                }
                 None => Command::RemoveObjectStore(RemoveObjectStore { store }),
             },
             2 => Command::BeginFileSnapshot(new),

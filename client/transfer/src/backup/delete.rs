@@ -1,0 +1,89 @@
+//! Deletes points of a repository for an operator. It needs no cluster.
+//!
+//! Invariant: a point is deleted before the one that it builds on. So each listed point can be restored, also after a kill.
+
+use std::collections::BTreeSet;
+
+use super::error::RepositoryError;
+use super::point::{Catalog, Point, delete_versions};
+use super::repository::{Place, Repository};
+use super::{PointInfo, now_unix_ms, source};
+use crate::error::TransferError;
+use crate::job::unblocked;
+use crate::monitor::Monitor;
+
+#[derive(Clone)]
+pub struct DeleteOptions {
+    pub place: Place,
+    /// `NAME:` is a file system, and `NAME/` a bucket.
+    pub volume: String,
+    /// Their ids. `None`: all points of the volume.
+    pub points: Option<Vec<String>>,
+    /// Also delete the points that build on these.
+    pub with_later: bool,
+    /// Only return the points.
+    pub is_dry: bool,
+}
+
+/// Returns the deleted points, the newest first.
+pub async fn delete(monitor: &Monitor, options: DeleteOptions) -> Result<Vec<PointInfo>, TransferError> {
+    let monitor = monitor.clone();
+    unblocked(move || {
+        let repository = Repository::open(&monitor, &options.place)?;
+        // A bare name is only a volume. Else a repeated command would delete the file system of that name.
+        let volume = source::normal_form(&options.volume);
+        let catalog = Catalog::read(&repository, Some(&volume))?;
+        let doomed = choose(&catalog, &volume, &options).map_err(|error| repository.error(error))?;
+        if !options.is_dry {
+            for point in &doomed {
+                // A restore or a backup may have begun meanwhile.
+                let now = Catalog::read(&repository, Some(&volume))?;
+                let one = DeleteOptions {
+                    points: Some(vec![point.id.clone()]),
+                    with_later: false,
+                    ..options.clone()
+                };
+                choose(&now, &volume, &one).map_err(|error| repository.error(error))?;
+                now.delete(&repository, &volume, &point.id)?;
+            }
+            delete_versions(&repository, &volume, |id| doomed.iter().any(|point| point.id == id))?;
+        }
+        Ok(doomed.into_iter().map(PointInfo::of).collect())
+    })
+    .await
+}
+
+fn choose<'a>(
+    catalog: &'a Catalog,
+    volume: &'a str,
+    options: &DeleteOptions,
+) -> Result<Vec<&'a Point>, RepositoryError> {
+    let all = || catalog.of(volume).map(|point| point.id.clone()).collect();
+    let mut ids = BTreeSet::from_iter(options.points.clone().unwrap_or_else(all));
+    if let Some(id) = ids.iter().find(|id| catalog.find(volume, id).is_none()) {
+        return Err(RepositoryError::NoPoint { wanted: format!("{volume}@{id}") });
+    } else if ids.is_empty() {
+        return Err(RepositoryError::NoPoint { wanted: volume.to_owned() });
+    }
+    let origins = BTreeSet::from_iter(catalog.of(volume).map(|point| point.volume_created_unix_ms));
+    if options.points.is_none() && origins.len() > 1 {
+        return Err(RepositoryError::Namesakes { volume: volume.to_owned() });
+    }
+    for point in catalog.of(volume) {
+        if let Some(base) = point.base.as_ref().filter(|base| ids.contains(*base) && !ids.contains(&point.id))
+        {
+            if !options.with_later {
+                return Err(RepositoryError::BuiltOn {
+                    point: format!("{volume}@{base}"),
+                    later: point.name(),
+                });
+            }
+            ids.insert(point.id.clone());
+        }
+    }
+    let doomed = Vec::from_iter(catalog.of(volume).rev().filter(|point| ids.contains(&point.id)));
+    match doomed.iter().find(|point| catalog.is_being_read(point, now_unix_ms())) {
+        Some(point) => Err(RepositoryError::BeingRead { point: point.name() }),
+        None => Ok(doomed),
+    }
+}

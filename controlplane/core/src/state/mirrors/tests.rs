@@ -1,0 +1,244 @@
+//! Single rules of mirrors. `tools/sim mirrors` tries the failovers under faults.
+
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::mirror_command::{Add, ForcePromotion, Hear};
+use xsan_protocol::proto::{MirrorSelection, MirrorSummary, TransferPlace, TransferReport};
+
+use super::*;
+use crate::sample;
+use crate::state::command::{Command, DeleteVolume, EndOpen, EndSnapshot, NewVolume};
+
+const ID: u64 = 7;
+const NAMES: [&str; 2] = ["a", "b"];
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+struct Pair {
+    sites: [ClusterState; 2],
+    unix_ms: u64,
+    /// Whether workers succeed.
+    is_readable: bool,
+}
+
+impl Pair {
+    /// Site 0 mirrors its volume `db`, its file system `home` and its bucket `photos`.
+    fn new() -> Self {
+        let mut pair = Self {
+            sites: [sample::site("b"), sample::site("a")],
+            unix_ms: sample::NOW_UNIX_MS,
+            is_readable: true,
+        };
+        pair.sites[0]
+            .apply(&Command::CreateVolume(NewVolume { request: 2, ..sample::new_volume("db", 1) }.into()));
+        pair.sites[0].apply(&sample::add_file_system("home", ""));
+        pair.sites[0].apply(&sample::add_bucket("photos", "", ""));
+        let selection = Some(MirrorSelection {
+            volumes: vec!["db".into()],
+            file_systems: vec!["home".into()],
+            object_stores: vec!["default".into()],
+            ..MirrorSelection::default()
+        });
+        let members = Some(Add { selection, ..Add::default() });
+        let new = Create { name: "all".into(), peer: "b".into(), settings: None, members };
+        assert_eq!(pair.step(0, Step::Create(new)), None);
+        pair
+    }
+
+    fn mirror(&self, site: usize) -> &Mirror {
+        self.sites[site].mirror_with(ID).expect("the site has it")
+    }
+
+    fn apply(&mut self, site: usize, command: &Command) -> Option<Code> {
+        match self.sites[site].apply(command).0 {
+            Reply::Refused(refusal) => Some(refusal.code),
+            _ => None,
+        }
+    }
+
+    fn step(&mut self, site: usize, step: Step) -> Option<Code> {
+        self.unix_ms += 1;
+        let (term, unix_ms) =
+            (self.sites[site].mirror_with(ID).map_or(0, |mirror| mirror.term), self.unix_ms);
+        let command = MirrorCommand {
+            id: ID,
+            term,
+            unix_ms,
+            request: unix_ms,
+            default_replica_count: 1,
+            step: Some(step),
+        };
+        self.apply(site, &Command::ChangeMirror(Box::new(command)))
+    }
+
+    fn hear(&mut self, site: usize, summary: MirrorSummary) -> Option<Code> {
+        self.step(site, Step::Hear(Hear { peer: NAMES[1 - site].into(), summary: Some(summary) }))
+    }
+
+    /// Lets both sites and their workers do all that is due.
+    fn settle(&mut self) {
+        for site in [1, 0].repeat(10) {
+            if let Some(theirs) = self.sites[1 - site].mirror_with(ID) {
+                self.hear(site, self.sites[1 - site].summary(theirs));
+            }
+            if let Some(step) = self.sites[site].due_step(self.mirror(site), self.unix_ms, &[1]) {
+                self.step(site, step);
+            }
+            if let Some(order) =
+                self.sites[site].transfer_order(self.mirror(site)).filter(|_| self.is_readable)
+            {
+                let place = Some(TransferPlace { index: order.volumes.len() as u32, offset: 0 });
+                self.step(
+                    site,
+                    Step::Report(TransferReport {
+                        appointment: order.appointment,
+                        place,
+                        ..Default::default()
+                    }),
+                );
+            }
+            for freeze in self.sites[site].freezes().to_vec() {
+                self.apply(
+                    site,
+                    &Command::EndSnapshot(EndSnapshot { request: freeze.new.request, taken: true }),
+                );
+            }
+            for claim in self.sites[site].claims().to_vec() {
+                let end = EndOpen { volume: claim.volume.0, node: 0, owner: claim.owner, granted: true };
+                self.apply(site, &Command::EndOpen(end));
+            }
+        }
+    }
+
+    fn send_point(&mut self, after_ms: u64) {
+        self.unix_ms += after_ms;
+        assert_eq!(self.step(0, Step::AskForPoint(true)), None);
+        self.settle();
+    }
+
+    fn ages(&self, site: usize) -> Vec<u64> {
+        self.mirror(site)
+            .points
+            .iter()
+            .map(|point| (self.unix_ms - point.arrived_unix_ms) / HOUR_MS)
+            .collect()
+    }
+}
+
+#[test]
+fn stores_arrive_with_their_buckets_and_serve_only_at_the_primary() {
+    let mut pair = Pair::new();
+    pair.settle();
+    let serving = |pair: &Pair| {
+        pair.sites.each_ref().map(|site| site.catalog().stores.iter().filter(|one| !one.is_standby).count())
+    };
+    assert_eq!((serving(&pair), pair.ages(1)), ([2, 0], vec![0]));
+    assert!(
+        pair.sites[1].catalog().bucket("photos").is_some()
+            && pair.sites[1].catalog().file_system("home").is_some()
+    );
+    assert_eq!((pair.step(0, Step::Demote(false)), pair.step(1, Step::AwaitPromotion(true))), (None, None));
+    assert_eq!(serving(&pair), [0, 0]);
+    pair.settle();
+    assert_eq!((serving(&pair), pair.mirror(0).role()), ([0, 2], MirrorRole::Standby));
+    for site in &pair.sites {
+        assert_eq!(ClusterState::from_image(site.image()).as_ref().ok(), Some(site));
+    }
+}
+
+#[test]
+fn a_flood_of_points_displaces_none_that_is_kept_for_its_age() {
+    let mut pair = Pair::new();
+    pair.settle();
+    let keep = MirrorSettingsChange { keep: Some(3), keep_for_ms: Some(6 * HOUR_MS), ..Default::default() };
+    assert_eq!(pair.step(1, Step::Set(keep)), None);
+    (0..10).for_each(|_| pair.send_point(HOUR_MS));
+    (0..10).for_each(|_| pair.send_point(0));
+    assert_eq!((pair.ages(0), pair.ages(1)), (vec![0], vec![6, 4, 2, 0, 0, 0, 0]));
+}
+
+#[test]
+fn no_command_but_those_of_the_mirror_deletes_a_member_or_a_point() {
+    let mut pair = Pair::new();
+    pair.settle();
+    for site in 0..2 {
+        let point = &pair.mirror(site).points[0];
+        let (id, snapshot, member) =
+            (point.id(), point.copies[0].snapshots[0], pair.mirror(site).members[0].volumes[0]);
+        for volume in [snapshot, member] {
+            assert_eq!(
+                pair.apply(site, &Command::DeleteVolume(DeleteVolume { volume })),
+                Some(Code::Mirrored)
+            );
+        }
+        assert_eq!(pair.step(site, Step::Forget(id)), Some(Code::MirrorRefused));
+    }
+}
+
+#[test]
+fn a_volume_of_the_standby_with_the_same_name_is_never_overwritten() {
+    let mut pair = Pair::new();
+    pair.apply(1, &Command::CreateVolume(NewVolume { request: 2, ..sample::new_volume("db", 1) }.into()));
+    let before = pair.sites[1].map().volumes.clone();
+    pair.settle();
+    let step = pair.sites[1].due_step(pair.mirror(1), pair.unix_ms, &[1]).expect("a point is offered");
+    assert_eq!((pair.step(1, step), &pair.sites[1].map().volumes), (Some(Code::MirrorRefused), &before));
+    assert_eq!(pair.step(1, Step::ForcePromotion(ForcePromotion::default())), Some(Code::MirrorRefused));
+}
+
+#[test]
+fn a_wrong_summary_changes_nothing() {
+    let mut pair = Pair::new();
+    pair.settle();
+    let offer = Some(pair.mirror(0).points[0].content().clone());
+    let good = MirrorSummary { offer, ..pair.sites[0].summary(pair.mirror(0)) };
+    let mistakes: [fn(&mut MirrorSummary); 6] = [
+        |summary| summary.term = u64::MAX,
+        |summary| summary.role = 9,
+        |summary| summary.id += 1,
+        |summary| summary.offer.get_or_insert_default().name = "../x".into(),
+        |summary| summary.offer.get_or_insert_default().items[0].size_bytes = u64::MAX,
+        |summary| summary.offer.get_or_insert_default().items[0].name = "_objects.1.data".into(),
+    ];
+    for (index, mistake) in mistakes.iter().enumerate() {
+        let mut summary = good.clone();
+        mistake(&mut summary);
+        assert!(pair.hear(1, summary).is_some(), "mistake {index}");
+    }
+    assert_eq!(pair.hear(1, good), None);
+}
+
+/// Both blocked all later points for good.
+#[test]
+fn a_point_or_a_verification_that_keeps_failing_can_be_given_up() {
+    let mut pair = Pair::new();
+    pair.settle();
+    assert_eq!(pair.step(1, Step::Verify(true)), None);
+    for _ in 0..3 {
+        pair.step(1, Step::Appoint(1));
+        let appointment = pair.sites[1].transfer_order(pair.mirror(1)).expect("it has a worker").appointment;
+        pair.step(1, Step::Report(TransferReport { appointment, ..Default::default() }));
+    }
+    assert_eq!((&pair.mirror(1).transfer, &pair.mirror(1).verification), (&None, &None));
+
+    pair.is_readable = false;
+    pair.send_point(HOUR_MS);
+    let id = pair.mirror(1).transfer.as_ref().expect("it cannot end").content().id;
+    assert_eq!(pair.step(0, Step::Forget(id)), None);
+    pair.settle();
+    pair.is_readable = true;
+    pair.send_point(HOUR_MS);
+    assert_eq!((pair.ages(0), pair.ages(1), pair.mirror(1).point(id)), (vec![0], vec![2, 0], None));
+}
+
+/// Regression: its first confirmed point deleted the alternatives to the point of the failover.
+#[test]
+fn a_new_primary_keeps_the_points_that_it_has_received() {
+    let mut pair = Pair::new();
+    pair.settle();
+    (0..3).for_each(|_| pair.send_point(MINUTE_MS));
+    assert_eq!((pair.step(0, Step::Demote(false)), pair.step(1, Step::AwaitPromotion(true))), (None, None));
+    (0..2).for_each(|_| pair.settle());
+    assert_eq!(pair.ages(1), [0; 6]);
+    pair.unix_ms += 25 * HOUR_MS;
+    (0..2).for_each(|_| pair.settle());
+    assert_eq!(pair.ages(1), [0]);
+}

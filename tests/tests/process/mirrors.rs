@@ -1,0 +1,216 @@
+//! Mirrors between two clusters: their commands and their members. `security::outsiders` has the rights of a peer.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::Value;
+use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::sites::Sites;
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::load::nbd::Client;
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
+
+#[path = "mirrors/faults.rs"]
+mod faults;
+
+const MIB: usize = 1 << 20;
+const PAGE: usize = 4096;
+
+pub fn start(node_counts: [usize; 2]) -> Sites {
+    let options = NodeOptions { file_size: "512MiB".to_owned(), ..NodeOptions::one_shard() };
+    Sites::start(node_counts, options, Duration::from_millis(20), 30 << 20).unwrap()
+}
+
+#[track_caller]
+fn ok(cluster: &Cluster, line: &str) -> String {
+    cluster.run(line).unwrap()
+}
+
+#[track_caller]
+fn refused(cluster: &Cluster, line: &str, code: Code, word: &str) {
+    cluster.cli(&Vec::from_iter(line.split(' '))).unwrap().refused_with(&[code], &[word]).unwrap();
+}
+
+/// Repeats a command until it succeeds.
+#[track_caller]
+pub fn in_the_end(cluster: &Cluster, line: &str) -> String {
+    let look = || Ok(cluster.run(line).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done));
+    until(line, 4 * SETTLE_DEADLINE, look).unwrap()
+}
+
+#[track_caller]
+fn assert_has(cluster: &Cluster, volume: &str, content: &[u8]) {
+    assert!(cluster.content(0, volume, content.len()).unwrap() == content, "{volume} has other bytes");
+}
+
+fn accepts_clients(cluster: &Cluster, volume: &str) -> bool {
+    Client::connect(cluster.gateway(0), volume, SETTLE_DEADLINE).is_ok()
+}
+
+fn name(point: &Value) -> &str {
+    point["name"].as_str().unwrap()
+}
+
+/// Writes 1 MiB in random pages of a volume, and into the copy of its content.
+fn scatter(cluster: &Cluster, volume: &str, content: &mut [u8], seed: u64) {
+    let (mut client, mut random) = (cluster.connect(0, volume).unwrap(), Random::new(seed));
+    for _ in 0..MIB / PAGE {
+        let offset = random.index(content.len() / PAGE) * PAGE;
+        random.fill(&mut content[offset..][..PAGE]);
+        client.write(offset as u64, &content[offset..][..PAGE]).unwrap();
+    }
+    client.flush().unwrap();
+}
+
+#[test]
+fn volumes_are_mirrored_fail_over_and_return() {
+    let sites = start([2, 1]);
+    let [a, b] = &sites.clusters;
+    ok(a, "volume create --name db-data --size 64MiB");
+    ok(a, "volume create --name db-log --size 8MiB");
+    let (mut data, log) = (a.fill(0, "db-data", 48 * MIB, 1).unwrap(), a.fill(0, "db-log", MIB, 2).unwrap());
+    refused(a, "mirror create db db-data --to elsewhere", Code::NotFound, "elsewhere");
+    ok(a, "mirror create db db-data db-log --to site-b --every 1h --rate 50MiB");
+    let (first, old) = (sites.sync(0, "db").unwrap(), data.clone());
+    assert_has(b, &format!("db-data@{}", name(&first)), &data);
+    assert!(!accepts_clients(b, "db-data"));
+    refused(a, "volume delete db-data --yes", Code::Mirrored, "db");
+
+    // Regression: such writes made a diff of 15.5 MiB.
+    scatter(a, "db-data", &mut data, 3);
+    let before = sites.cable_bytes();
+    sites.sync(0, "db").unwrap();
+    let sent = sites.cable_bytes() - before;
+    println!("1 MiB of pages took {sent} bytes on the cable");
+    assert!(sent <= 3 * MIB as u64 / 2, "{sent} bytes");
+    ok(b, "mirror verify db");
+
+    // A rehearsal has copies of its own, while a new member and a new size arrive.
+    ok(b, "mirror test db");
+    b.fill(0, "db-log-test", MIB, 4).unwrap();
+    ok(a, "volume create --name db-more --size 4MiB");
+    ok(a, "mirror add db db-more");
+    in_the_end(a, "volume resize db-log --size 12MiB");
+    let newest = sites.sync(0, "db").unwrap();
+    assert_has(b, "db-data-test", &data);
+    assert_has(b, &format!("db-log@{}", name(&newest)), &[log.clone(), vec![0; 11 * MIB]].concat());
+    in_the_end(b, "mirror test db --end");
+
+    // A planned failover has the writes since the last point, and can be repeated.
+    scatter(a, "db-data", &mut data, 5);
+    ok(b, "mirror promote db");
+    ok(b, "mirror promote db");
+    assert_has(b, "db-data", &data);
+    assert!(accepts_clients(b, "db-more") && !accepts_clients(a, "db-data"));
+    scatter(b, "db-data", &mut data, 6);
+    sites.sync(1, "db").unwrap();
+
+    // Both sites write after a forced failover. No data moves until an operator says so.
+    sites.cut();
+    refused(a, "mirror promote db", Code::PeerSilent, "site-b");
+    ok(a, "mirror promote db --force --yes");
+    assert_has(a, "db-data", &data);
+    let mut diverged = data.clone();
+    scatter(b, "db-data", &mut diverged, 7);
+    scatter(a, "db-data", &mut data, 8);
+    sites.link();
+    b.wait_finding("MIRROR_DIVERGED", "db", true).unwrap();
+    ok(b, "mirror rejoin db --dry-run");
+    let before = sites.cable_bytes();
+    ok(b, "mirror rejoin db");
+    let newest = sites.sync(0, "db").unwrap();
+    assert!(sites.cable_bytes() - before <= 3 * MIB as u64 / 2, "{} bytes", sites.cable_bytes() - before);
+    assert_has(b, &format!("db-data@{}", name(&newest)), &data);
+    let status = b.cli_json(&["mirror", "status", "db"]).unwrap();
+    let kept =
+        status["points"].as_array().unwrap().iter().find(|point| point["state"] == "diverged").unwrap();
+    assert_has(b, &format!("db-data@{}", name(kept)), &diverged);
+    in_the_end(b, &format!("mirror forget db {} --yes", name(kept)));
+
+    // An older point undoes what the primary has written, for example after an attack.
+    let oldest = &status["points"][0];
+    ok(b, &format!("mirror promote db --force --yes --point {}", name(oldest)));
+    assert_has(b, "db-data", &old);
+    assert!(!accepts_clients(a, "db-data"));
+    refused(a, "mirror delete db --yes", Code::MirrorRefused, "--force");
+    ok(a, "mirror delete db --force --yes");
+    assert_has(a, "db-data", &data);
+}
+
+#[test]
+fn file_systems_and_object_stores_fail_over_and_return() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    let (local, fetched) = (a.directory().join("local"), a.directory().join("fetched"));
+    let put = |cluster: &Cluster, name: &str| {
+        fs::write(&local, name.repeat(100_000)).unwrap();
+        in_the_end(cluster, &format!("file put {} home:/{name}", local.display()));
+        in_the_end(cluster, &format!("object put photos/{name} {}", local.display()));
+    };
+    let assert_holds = |cluster: &Cluster, names: &[&str]| {
+        for (name, start) in
+            names.iter().flat_map(|name| [(name, "file get home:"), (name, "object get photos")])
+        {
+            let _ = fs::remove_file(&fetched);
+            in_the_end(cluster, &format!("{start}/{name} {}", fetched.display()));
+            assert!(fs::read_to_string(&fetched).unwrap() == name.repeat(100_000), "{start}/{name}");
+        }
+    };
+    ok(a, "fs create home");
+    ok(a, "bucket create photos");
+    ok(b, "bucket create local");
+    put(a, "one");
+    ok(a, "mirror create shared home: --store default --to site-b --every 1h");
+    sites.sync(0, "shared").unwrap();
+    refused(b, "file ls home:/", Code::Standby, "home");
+    ok(b, "mirror test shared");
+    assert!(in_the_end(b, "file ls home-test:/").contains("one"));
+    assert!(in_the_end(b, "object list photos-test").contains("one"));
+    in_the_end(b, "mirror test shared --end");
+
+    put(a, "two");
+    ok(b, "mirror promote shared");
+    assert_holds(b, &["one", "two"]);
+    refused(a, "object list photos", Code::Standby, "mirror");
+    put(b, "three");
+    ok(b, "bucket create later --store site-a.default");
+    sites.sync(1, "shared").unwrap();
+    put(b, "lost");
+    ok(a, "mirror promote shared --force --yes");
+    assert_holds(a, &["one", "two", "three"]);
+    assert!(!ok(a, "file ls home:/").contains("lost") && !ok(a, "object list later").contains("one"));
+    put(a, "four");
+    in_the_end(b, "mirror rejoin shared");
+    sites.sync(0, "shared").unwrap();
+    ok(b, "mirror promote shared");
+    assert_holds(b, &["three", "four"]);
+    b.debug(&["fs-check", "home"]).unwrap().succeeded().unwrap();
+}
+
+#[test]
+fn both_sites_report_a_late_mirror_and_the_source_deletes_no_point() {
+    let sites = start([1, 1]);
+    let a = &sites.clusters[0];
+    ok(a, "volume create --name vm --size 4MiB");
+    let content = a.fill(0, "vm", MIB, 1).unwrap();
+    ok(a, "mirror create vm vm --to site-b --every 1s --late-after 8s");
+    sites.wait_mirror(1, "vm", |status| status["points"].as_array().unwrap().len() >= 2).unwrap();
+    sites.cut();
+    sites.clusters.iter().for_each(|cluster| cluster.wait_finding("MIRROR_LATE", "vm", true).unwrap());
+    sites.link();
+    sites.clusters.iter().for_each(|cluster| cluster.wait_finding("MIRROR_LATE", "vm", false).unwrap());
+
+    let b = &sites.clusters[1];
+    let first = b.cli_json(&["mirror", "status", "vm"]).unwrap()["points"][0].take();
+    ok(a, "mirror set vm --keep 1 --keep-for off");
+    (0..14).for_each(|_| drop(sites.sync(0, "vm").unwrap()));
+    ok(a, "mirror remove vm vm");
+    sites.sync(0, "vm").unwrap();
+    in_the_end(a, "mirror delete vm --yes");
+    in_the_end(a, "volume delete vm --yes");
+    ok(a, "peer delete site-b");
+    b.wait_finding("MIRROR_FAILING", "vm", true).unwrap();
+    assert_has(b, &format!("vm@{}", name(&first)), &content);
+}

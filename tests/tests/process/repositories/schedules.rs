@@ -1,0 +1,60 @@
+//! Backups that the cluster makes by itself, their encryption, and the deletion of points.
+
+use std::fs;
+use std::process::Command;
+
+use xsan_protocol::error::Code;
+
+use super::{MIB, Repository, start_with_volume};
+
+const PASSPHRASE: &str = "correct horse battery";
+
+#[test]
+fn a_schedule_makes_encrypted_points_and_reports_its_failures() {
+    let cluster = start_with_volume("16MiB");
+    let (plain, path) = Repository::directory(&cluster);
+    let key = cluster.directory().join("key").display().to_string();
+    fs::write(&key, format!("\u{feff}{PASSPHRASE}\r\n")).unwrap();
+    let keyed = Repository([plain.0.clone(), vec![("XSAN_BACKUP_KEY_FILE", key)]].concat());
+    let mut content = b"confidential....".repeat(MIB / 4);
+    cluster.connect(0, "vm").unwrap().write(0, &content).unwrap();
+    keyed.run(&cluster, "schedule create nightly vm --node node-001 --keep 3");
+    let run = || plain.run(&cluster, "schedule run nightly")["point"].as_str().unwrap().to_owned();
+    let first = run();
+    let changed = cluster.fill(0, "vm", 4096, 1).unwrap();
+    content[..4096].copy_from_slice(&changed);
+    let second = run();
+    let stored = |point: &serde_json::Value| point["stored_bytes"].as_u64().unwrap();
+    let sizes = Vec::from_iter(plain.run(&cluster, "list")["points"].as_array().unwrap().iter().map(stored));
+    assert!(sizes[0] < MIB as u64 / 8 && sizes[sizes.len() - 1] < 8192, "{sizes:?}");
+    assert_eq!(
+        Command::new("grep").args(["-rq", "confidential"]).arg(&path).status().unwrap().code(),
+        Some(1)
+    );
+    for line in ["--json backup schedule list", "--json cluster status", "--json events"] {
+        assert!(!cluster.run(line).unwrap().contains(PASSPHRASE), "{line}");
+    }
+    assert!(!cluster.node(0).log_text().unwrap().contains(PASSPHRASE));
+
+    let assert_refused = |line: &str, code: Code| {
+        let answer = plain.run_under(&[], &cluster, line);
+        assert!(answer.exit_code == Some(1) && answer.stderr.contains(code.name()), "{answer:?}");
+    };
+    assert_refused("restore vm --name copy", Code::PassphraseNeeded);
+    assert_refused("create vm", Code::PassphraseNeeded);
+    keyed.assert_restores(&cluster, &second, &[content, vec![0; 12 * MIB]].concat());
+
+    // The disk of the repository is no longer mounted.
+    let away = path.with_extension("away");
+    fs::rename(&path, &away).and_then(|()| fs::create_dir(&path)).unwrap();
+    assert_eq!(plain.run_under(&[], &cluster, "schedule run nightly").exit_code, Some(1));
+    cluster.wait_finding("BACKUP_FAILED", "nightly", true).unwrap();
+    fs::rename(&away, &path).unwrap();
+    run();
+    cluster.wait_finding("BACKUP_FAILED", "nightly", false).unwrap();
+
+    plain.run(&cluster, "schedule delete nightly");
+    assert_refused(&format!("delete vm@{first} --yes"), Code::PointNeeded);
+    plain.run(&cluster, &format!("delete vm@{second} --with-later --yes"));
+    assert_eq!(keyed.verify(&cluster).last(), Some(&first));
+}

@@ -1,0 +1,245 @@
+//! `xsan-cli backup schedule`: backups that the cluster makes by itself.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use tokio::time::sleep;
+use xsan_client::view::json;
+use xsan_client::view::mirror::ScheduleView;
+use xsan_client::{ClientError, ControlClient};
+use xsan_nodekit::exit;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{BackupPlan, ListBackupSchedulesReply};
+use xsan_transfer::backup;
+
+use super::Place;
+use crate::cli::mirror::milliseconds;
+use crate::cli::transfer::{monitor, s3_settings};
+use crate::cli::{NoQuestion, values};
+use crate::failure::{About, Failure, Shown};
+use crate::text::{Number, Text, age, interval, table};
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// A backup is late when its period, half of another one, and this time have passed.
+const LATE_MARGIN: Duration = Duration::from_secs(600);
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ScheduleCommand {
+    /// Let the cluster make a backup now, and then in each period. It stores the keys of S3 and the passphrase
+    #[command(
+        after_help = "Examples:\n  xsan-cli backup schedule create nightly vm-1 home: --repository s3://backups/lab --endpoint https://10.0.1.1:9000 --at 02:00 --keep 30\n  \
+        xsan-cli backup schedule create hourly db-data db-log --repository /mnt/backups --node node-001 --every 1h --key-file key"
+    )]
+    Create(Box<CreateOptions>),
+    /// List the schedules, with their last backups
+    #[command(after_help = "Example:\n  xsan-cli backup schedule list")]
+    List,
+    /// Make the next backup now, and wait for it. It exits with 1 if that fails
+    #[command(after_help = "Example:\n  xsan-cli backup schedule run nightly")]
+    Run {
+        /// Name of the schedule
+        name: String,
+    },
+    /// Delete a schedule. Its points stay, and so does the last snapshot of each volume
+    #[command(after_help = "Example:\n  xsan-cli backup schedule delete nightly")]
+    Delete {
+        /// Name of the schedule
+        name: String,
+        #[command(flatten)]
+        no_question: NoQuestion,
+    },
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct CreateOptions {
+    /// Name of the schedule
+    name: String,
+    /// Names of the volumes, file systems and buckets, as for backup create
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+    #[command(flatten)]
+    place: Place,
+    /// The node that makes the backups. A directory needs it, and must be on its host [default: any]
+    #[arg(long)]
+    node: Option<String>,
+    /// Time between two backups
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = values::interval)]
+    every: Duration,
+    /// A time of day in UTC at which a period begins
+    #[arg(long, value_name = "HH:MM", default_value = "00:00", value_parser = time_of_day)]
+    at: Duration,
+    /// health warns when the last good backup is older [default: one and a half periods, and 10min]
+    #[arg(long, value_name = "TIME", value_parser = values::interval)]
+    late_after: Option<Duration>,
+    /// After each backup, delete the points that the newest COUNT points do not need [default: keep all]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep: Option<u32>,
+    /// Copy all data if a restore would otherwise need more points than this
+    #[arg(long, value_name = "COUNT", default_value_t = backup::CreateOptions::CHAIN_MAX_DEFAULT,
+          value_parser = clap::value_parser!(u16).range(1..))]
+    chain_max: u16,
+    /// Let the first backup begin a further repository, or use one that this cluster does not know
+    #[arg(long)]
+    new_repository: bool,
+    /// Replace the schedule of this name
+    #[arg(long)]
+    replace: bool,
+}
+
+fn time_of_day(text: &str) -> Result<Duration, &'static str> {
+    let number = |text: &str, end| text.parse::<u64>().ok().filter(|number| *number < end);
+    let minutes =
+        text.split_once(':').and_then(|(hour, minute)| Some(number(hour, 24)? * 60 + number(minute, 60)?));
+    minutes.map(|minutes| Duration::from_secs(60 * minutes)).ok_or("write a time such as 02:30")
+}
+
+fn plan(given: CreateOptions) -> Result<BackupPlan, Failure> {
+    let (passphrase, s3) = (given.place.passphrase()?, s3_settings(given.place.endpoint));
+    let repository = given.place.repository.to_string_lossy().into_owned();
+    let late_after =
+        given.late_after.unwrap_or_else(|| given.every.saturating_add(given.every / 2 + LATE_MARGIN));
+    let plan = BackupPlan {
+        name: given.name,
+        volumes: given.volumes,
+        node: given.node.unwrap_or_default(),
+        every_ms: milliseconds(given.every),
+        phase_ms: milliseconds(given.at),
+        late_after_ms: milliseconds(late_after),
+        keep: given.keep.unwrap_or_default(),
+        chain_max: given.chain_max.into(),
+        new_repository: given.new_repository,
+        passphrase: passphrase.unwrap_or_default(),
+        repository,
+        ..BackupPlan::default()
+    };
+    if !plan.repository.contains("://") {
+        return Ok(plan);
+    }
+    let Some((endpoint, keys)) = s3.endpoint.zip(s3.keys.filter(|keys| keys.session_token.is_none())) else {
+        let message =
+            "a bucket needs --endpoint, and lasting keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+        return Err(ClientError::refused(
+            Code::InvalidArgument,
+            format!("backup schedule {}", plan.name),
+            message,
+        )
+        .into());
+    };
+    let ca_bundle = s3.http.ca_bundle.map(|path| std::path::absolute(&path).unwrap_or(path));
+    Ok(BackupPlan {
+        endpoint,
+        region: s3.region.unwrap_or_default(),
+        ca_bundle: ca_bundle.map(|path| path.to_string_lossy().into_owned()).unwrap_or_default(),
+        access_key: keys.access_key_id,
+        secret_key: keys.secret_access_key,
+        ..plan
+    })
+}
+
+fn list(reply: &ListBackupSchedulesReply, as_json: bool) -> String {
+    let views = Vec::from_iter(reply.schedules.iter().map(|one| ScheduleView::of(one, reply.unix_ms)));
+    let row = |view: &ScheduleView| {
+        let last = view.point.as_ref().map_or_else(|| "-".to_owned(), |_| age(view.age_ms));
+        let state = view
+            .problem
+            .as_ref()
+            .map_or_else(|| view.state.to_owned(), |problem| format!("{}: {problem}", view.state));
+        vec![
+            view.name.clone(),
+            view.volumes.join(","),
+            view.repository.clone(),
+            interval(view.every_ms),
+            last,
+            state,
+        ]
+    };
+    let columns = [
+        Text("SCHEDULE"),
+        Text("SAVES"),
+        Text("REPOSITORY"),
+        Number("EVERY"),
+        Number("LAST BACKUP"),
+        Text("STATE"),
+    ];
+    match views.is_empty() {
+        _ if as_json => json(views),
+        true => "no schedules".to_owned(),
+        false => table(&columns, views.iter().map(row)),
+    }
+}
+
+/// Asks for a backup, and waits for its end. It stops if the schedule's node is down.
+async fn run_now(client: &ControlClient, name: &str, as_json: bool) -> Result<Shown, Failure> {
+    const START_LOOKS_MAX: u32 = 120;
+    let refusal = |code, text: &str| {
+        ClientError::refused(
+            code,
+            format!("backup schedule {name}"),
+            &format!("backup schedule {name}: {text}"),
+        )
+    };
+    // A backup that runs already has an earlier content.
+    let runs = |reply: ListBackupSchedulesReply| {
+        reply.schedules.iter().any(|one| one.name() == name && one.worker.is_some())
+    };
+    while runs(client.list_backup_schedules().await?) {
+        sleep(LOOK_INTERVAL).await;
+    }
+    let begun = client.run_backup_schedule(name).await.about("backup schedule", name)?;
+    let (attempts, mut idle_looks) = (begun.schedules.first().map_or(0, |one| one.attempts), 0);
+    client.learn_addresses().await?;
+    loop {
+        sleep(LOOK_INTERVAL).await;
+        let reply = client.list_backup_schedules().await?;
+        let now = reply
+            .schedules
+            .iter()
+            .find(|one| one.name() == name)
+            .ok_or_else(|| refusal(Code::NotFound, "it was deleted"))?;
+        idle_looks = if now.worker.is_some() { 0 } else { idle_looks + 1 };
+        if now.attempts > attempts {
+            let view = ScheduleView::of(now, reply.unix_ms);
+            let text = match &view.problem {
+                _ if as_json => json(&view),
+                Some(problem) => format!("backup schedule {name}: {problem}"),
+                None => format!("backup schedule {name} has saved point {}", now.point),
+            };
+            return Ok(Shown {
+                text,
+                exit_code: if view.problem.is_none() { exit::DONE } else { exit::REFUSED },
+            });
+        } else if idle_looks > START_LOOKS_MAX {
+            return Err(refusal(Code::ServiceAbsent, "no node has begun the backup; it stays due").into());
+        }
+    }
+}
+
+/// Runs a command, and returns its output.
+pub async fn run(client: &ControlClient, command: ScheduleCommand, as_json: bool) -> Result<Shown, Failure> {
+    Ok(Shown::from(match command {
+        ScheduleCommand::Create(mut given) => {
+            for source in &mut given.volumes {
+                *source = backup::find_source(client, &monitor(), source).await?;
+            }
+            let (name, replaces) = (given.name.clone(), given.replace);
+            let reply =
+                client.set_backup_schedule(plan(*given)?, replaces).await.about("backup schedule", &name)?;
+            match reply.schedules.first().filter(|_| as_json) {
+                Some(schedule) => json(ScheduleView::of(schedule, reply.unix_ms)),
+                None => format!(
+                    "backup schedule {name} is set; xsan-cli backup schedule run {name} waits for its first backup"
+                ),
+            }
+        }
+        ScheduleCommand::List => list(&client.list_backup_schedules().await?, as_json),
+        ScheduleCommand::Run { name } => return run_now(client, &name, as_json).await,
+        ScheduleCommand::Delete { name, .. } => {
+            client.delete_backup_schedule(&name).await.about("backup schedule", &name)?;
+            if as_json {
+                json(serde_json::json!({ "deleted": name }))
+            } else {
+                format!("backup schedule {name} deleted")
+            }
+        }
+    }))
+}
