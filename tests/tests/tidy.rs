@@ -272,7 +272,16 @@ fn every_call_has_a_handler() {
     let is_api =
         |file: &Source| ["controlplane/src/api", "metadata/src"].iter().any(|api| file.name.starts_with(api));
     let is_handler = |file: &Source| is_api(file) && !file.is_tests();
-    let starts = ["{", "Raft for ", "MetaLink for ", "Objects for ", "Files for ", "Stores for "];
+    let starts = [
+        "{",
+        "Raft for ",
+        "MetaLink for ",
+        "Objects for ",
+        "Files for ",
+        "Stores for ",
+        "Points for ",
+        "Work for ",
+    ];
     let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);
     let handlers: Vec<String> = handlers.collect();
     let blocks =

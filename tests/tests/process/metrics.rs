@@ -109,6 +109,14 @@ fn each_alert_fires_for_its_fault() {
     fires("XsanWritesSlow", "node='node-001'");
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
 
+    let options = NodeOptions { security: Security::Secure, ..NodeOptions::small() };
+    let peer = cluster.start_beside(1, options).unwrap();
+    let token = peer.cli_json(&["peer", "token"]).unwrap();
+    cluster.run(&format!("peer add other {}", token["token"].as_str().unwrap())).unwrap();
+    drop(peer);
+    cluster.run("mirror create db vm --to other --every 1s --late-after 2s").unwrap();
+    fires("XsanMirrorLate", "mirror='db', peer='other'");
+
     cluster.create_volume("large", "1GiB", 3).unwrap();
     let (mut client, mut offset) = (cluster.connect(0, "large").unwrap(), 0);
     // The reports of the stores lag, so the test counts the bytes itself. Each store gets all of them.

@@ -73,7 +73,7 @@ impl Pair {
         self.step(site, Step::Hear(Hear { peer: NAMES[1 - site].into(), summary: Some(summary) }))
     }
 
-    /// Lets both sites and their workers do all that is due.
+    /// Lets both sites and their workers take their due steps.
     fn settle(&mut self) {
         for site in [1, 0].repeat(10) {
             if let Some(theirs) = self.sites[1 - site].mirror_with(ID) {
