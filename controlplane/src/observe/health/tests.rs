@@ -606,6 +606,55 @@ fn nvme_hosts_without_enough_paths_and_closed_ports_are_reported() {
     }
 }
 
+#[test]
+fn mirrors_and_schedules_that_need_an_operator_are_reported() {
+    use proto::MirrorRole::{Demoted, Diverged, Primary};
+    type Change = fn(&mut proto::Mirror);
+    let with_mirror = |change: Change| {
+        let content = Some(proto::PointContent { id: 1, created_unix_ms: NOW_UNIX_MS, ..Default::default() });
+        let mut mirror = proto::Mirror {
+            number: 1,
+            name: "db".into(),
+            settings: Some(proto::MirrorSettings { late_after_ms: DAY_MS, ..Default::default() }),
+            created_unix_ms: NOW_UNIX_MS,
+            members: vec![proto::MirrorMember { volumes: vec![1], ..Default::default() }],
+            points: vec![proto::MirrorPoint {
+                content,
+                arrived_unix_ms: NOW_UNIX_MS,
+                is_stable: true,
+                ..Default::default()
+            }],
+            seen: Some(proto::MirrorSummary { role: Primary.into(), ..Default::default() }),
+            ..Default::default()
+        };
+        change(&mut mirror);
+        let image = proto::StateImage { mirrors: vec![mirror], ..state(3, 3).image() };
+        found(&ClusterState::from_image(image).expect("its volume exists"), answers(3, &[]))
+    };
+    assert_eq!(with_mirror(|_| {}), []);
+    let cases: [(&str, Change); 7] = [
+        ("MIRROR_DIVERGED", |mirror| mirror.set_role(Diverged)),
+        ("MIRROR_NO_PRIMARY", |mirror| mirror.set_role(Demoted)),
+        ("MIRROR_LATE", |mirror| (mirror.points, mirror.created_unix_ms) = (Vec::new(), 1)),
+        ("MIRROR_FAILING", |mirror| mirror.link_problem = "no answer".into()),
+        ("MIRROR_DAMAGED", |mirror| mirror.points[0].is_damaged = true),
+        ("MIRROR_PAUSED", |mirror| mirror.settings.get_or_insert_default().is_paused = true),
+        ("MIRROR_LEFTOVERS", |mirror| mirror.members[0].has_left = true),
+    ];
+    for (code, change) in cases {
+        assert_eq!(with_mirror(change), pairs(&[(code, "mirror db")]));
+    }
+
+    let plan =
+        Some(proto::BackupPlan { name: "nightly".into(), late_after_ms: DAY_MS, ..Default::default() });
+    let mut image = state(3, 3).image();
+    let schedule = proto::BackupSchedule { plan, problem: "no room".into(), ..Default::default() };
+    image.catalog.get_or_insert_default().backups.push(schedule);
+    let mut all = found(&ClusterState::from_image(image).expect("it refers to nothing"), answers(3, &[]));
+    all.sort();
+    assert_eq!(all, pairs(&["BACKUP_FAILED", "BACKUP_LATE"].map(|code| (code, "backup schedule nightly"))));
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

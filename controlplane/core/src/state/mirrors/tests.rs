@@ -164,10 +164,8 @@ fn no_command_but_those_of_the_mirror_deletes_a_member_or_a_point() {
         let (id, snapshot, member) =
             (point.id(), point.copies[0].snapshots[0], pair.mirror(site).members[0].volumes[0]);
         for volume in [snapshot, member] {
-            assert_eq!(
-                pair.apply(site, &Command::DeleteVolume(DeleteVolume { volume })),
-                Some(Code::Mirrored)
-            );
+            let code = if site == 1 && volume == member { Code::Standby } else { Code::Mirrored };
+            assert_eq!(pair.apply(site, &Command::DeleteVolume(DeleteVolume { volume })), Some(code));
         }
         assert_eq!(pair.step(site, Step::Forget(id)), Some(Code::MirrorRefused));
     }
@@ -196,14 +194,22 @@ fn a_wrong_summary_changes_nothing() {
         |summary| summary.id += 1,
         |summary| summary.offer.get_or_insert_default().name = "../x".into(),
         |summary| summary.offer.get_or_insert_default().items[0].size_bytes = u64::MAX,
-        |summary| summary.offer.get_or_insert_default().items[0].name = "_objects.1.data".into(),
+        |summary| summary.offer.get_or_insert_default().items[0].kind = 9,
     ];
     for (index, mistake) in mistakes.iter().enumerate() {
         let mut summary = good.clone();
         mistake(&mut summary);
         assert!(pair.hear(1, summary).is_some(), "mistake {index}");
     }
-    assert_eq!(pair.hear(1, good), None);
+    assert_eq!(pair.hear(1, good.clone()), None);
+
+    // A name is checked when its member arrives.
+    let (mut pair, mut summary) = (Pair::new(), MirrorSummary { is_new: true, ..good });
+    let offer = summary.offer.get_or_insert_default();
+    offer.items[0].name = "_objects.1.data".into();
+    let id = offer.id;
+    assert_eq!(pair.hear(1, summary), None);
+    assert!(pair.step(1, Step::BeginTransfer(id)).is_some());
 }
 
 /// Both blocked all later points for good.
