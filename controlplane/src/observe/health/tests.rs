@@ -649,7 +649,7 @@ fn mirrors_and_schedules_that_need_an_operator_are_reported() {
         Some(proto::BackupPlan { name: "nightly".into(), late_after_ms: DAY_MS, ..Default::default() });
     let mut image = state(3, 3).image();
     let schedule = proto::BackupSchedule { plan, problem: "no room".into(), ..Default::default() };
-    image.catalog.get_or_insert_default().backups.push(schedule);
+    image.catalog = Some(proto::Catalog { version: 1, backups: vec![schedule], ..Default::default() });
     let mut all = found(&ClusterState::from_image(image).expect("it refers to nothing"), answers(3, &[]));
     all.sort();
     assert_eq!(all, pairs(&["BACKUP_FAILED", "BACKUP_LATE"].map(|code| (code, "backup schedule nightly"))));

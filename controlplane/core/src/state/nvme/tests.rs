@@ -110,7 +110,8 @@ fn a_successor_serves_only_when_all_refuse_the_former_path_which_never_returns()
     assert!(path(&state, 1).is_some());
     // The node has proposed this one while the volume was idle.
     sample::close(&mut state, "vm", 2);
-    let (_, token) = path(&state, 1).unwrap();
+    assert!(path(&state, 1).is_some());
+    let token = state.map.volumes[&VM].token_for(NodeId(2)).unwrap();
     let incarnation = state.registered(NodeId(2)).unwrap().0;
     let detach = command::Detach { volume: VM.0, node: 2, incarnation, name: token.0, is_forced: true };
     apply(&mut state, Command::Detach(detach));
