@@ -129,7 +129,7 @@ fn volumes_are_mirrored_fail_over_and_return() {
     assert_has(b, &format!("db-data@{}", name(kept)), &diverged);
     in_the_end(b, &format!("mirror forget db {} --yes", name(kept)));
 
-    // An older point undoes what the primary has written, for example after an attack.
+    // A failover to an older point drops the later writes of the primary, for example after an attack.
     let oldest = &status["points"][0];
     ok(b, &format!("mirror promote db --force --yes --point {}", name(oldest)));
     assert_has(b, "db-data", &old);
