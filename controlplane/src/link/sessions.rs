@@ -368,7 +368,7 @@ impl LinkServer {
                     node: node.0,
                     incarnation: incarnation.0,
                     name: token.0,
-                    is_forced: false,
+                    is_forced: attached.has_path_at(node),
                 })
             } else {
                 cut_off(volume, node, token)

@@ -4,6 +4,7 @@
 pub mod linux;
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::nvme::{DISCOVERY_NQN, DISCOVERY_PORT};
@@ -129,6 +130,20 @@ fn a_path_ends_with_its_keep_alives_its_maintenance_and_its_quorum() {
         waiting = Controller::active(gateway(&cluster, 3 - index), &host).unwrap();
     }
     waiting.io.write(id, 0, &[2; PAGE]).and_then(|()| waiting.io.flush(id)).unwrap();
+}
+
+/// The node detached the volume after the first path, and that late command ended the second one.
+#[test]
+fn a_host_that_connects_again_at_once_keeps_its_new_path() {
+    let (cluster, host, id) = start(NodeOptions::small());
+    let mut random = Random::new(1);
+    for round in 0..40 {
+        let mut controller = Controller::active(gateway(&cluster, 0), &host).unwrap();
+        controller.io.write(id, 0, &[round; PAGE]).and_then(|()| controller.io.flush(id)).unwrap();
+        drop(controller);
+        // The pauses spread the next connection over the time in which the detach is proposed.
+        std::thread::sleep(Duration::from_millis(random.index(8) as u64));
+    }
 }
 
 #[test]

@@ -376,7 +376,9 @@ impl ClusterState {
         let (id, node, token) = (VolumeId(command.volume), NodeId(command.node), FencingToken(command.name));
         let is_present = self.is_registered(node, Incarnation(command.incarnation));
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if is_present && volume.token_for(node) == Some(token) && volume.detach(node) {
+        // The node proposed this while the volume was idle. An NVMe host may have got a path there since.
+        let is_needed = !command.is_forced && volume.has_path_at(node);
+        if is_present && !is_needed && volume.token_for(node) == Some(token) && volume.detach(node) {
             let is_closed = volume.attached_nodes.is_empty();
             self.clients.on_attachment_ended(id, (node, token), command.is_forced, touched);
             if is_closed && !self.has_absent_clients(id) {

@@ -74,7 +74,8 @@ impl World {
         let node = self.hosts[host].node;
         let volume = &self.control.state.map().volumes[&VOLUME];
         if let (Some(token), Some(process)) = (volume.token_for(node), &self.hosts[host].process) {
-            let incarnation = process.incarnation;
+            // Only a forced detach ends the path of an NVMe host.
+            let (incarnation, is_forced) = (process.incarnation, volume.has_path_at(node));
             self.propose(
                 host,
                 Command::Detach(Detach {
@@ -82,7 +83,7 @@ impl World {
                     node: node.0,
                     incarnation: incarnation.0,
                     name: token.0,
-                    is_forced: false,
+                    is_forced,
                 }),
             );
         }

@@ -105,10 +105,16 @@ fn a_successor_serves_only_when_all_refuse_the_former_path_which_never_returns()
     assert_eq!(path(&state, 1).unwrap().0, 2);
     assert_eq!(state.nvme.hosts[0].controllers.len(), 1);
 
-    // A report that is older than the controller does not end it. The end of its attachment does.
+    // A report that is older than the controller does not end it. A forced end of its attachment does.
     report(&mut state, 2, 19, &[], &[]);
     assert!(path(&state, 1).is_some());
+    // The node has proposed this one while the volume was idle.
     sample::close(&mut state, "vm", 2);
+    assert!(path(&state, 1).is_some());
+    let token = state.map.volumes[&VM].token_for(NodeId(2)).unwrap();
+    let incarnation = state.registered(NodeId(2)).unwrap().0;
+    let detach = command::Detach { volume: VM.0, node: 2, incarnation, name: token.0, is_forced: true };
+    apply(&mut state, Command::Detach(detach));
     assert_eq!((state.nvme.hosts[0].active, path(&state, 1)), (None, None));
 }
 
