@@ -54,7 +54,9 @@ impl Reading {
     }
 
     async fn open(&self, name: &str, since: Option<&str>) -> Result<LocalVolume, Status> {
-        LocalVolume::open(&self.surroundings.nbd_socket, &format!("{name}~{MIRROR_OWNER}"), since)
+        // Only the plain owner reads in the background. A failover must not wait for other clients.
+        let ending = if self.located.is_awaited { "-last" } else { "" };
+        LocalVolume::open(&self.surroundings.nbd_socket, &format!("{name}~{MIRROR_OWNER}{ending}"), since)
             .await
             .map_err(failed)
     }

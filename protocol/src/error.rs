@@ -88,7 +88,7 @@ errors! {
     28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
     29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
     30  SourceUnreadable    Never   "objects of the other S3 server cannot be read" "check its address, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then repeat the command, which skips the objects that it has copied";
-    31  PassphraseNeeded    Never   "the points are encrypted, and the passphrase is missing or is another one" "name the file with their passphrase in --key-file; to go on with another one or without, give --full";
+    31  PassphraseNeeded    Never   "the points are encrypted, and the passphrase is missing or is another one" "name the file with their passphrase in --key-file; only a new backup can go on without it, by --full";
     32  PointNeeded         Never   "later points build on the point, or a restore reads it" "delete the later points too with --with-later, or wait for the restore";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";

@@ -115,7 +115,7 @@ rules! {
     }
     MetaLink {
         Node other: WatchCatalog RefreshCatalog Resign FenceGateway AddBucket RemoveBucket OpenFileSnapshot
-            CloseFileSnapshot RecordEvent ReadClocks;
+            CloseFileSnapshot RecordEvent ReadClocks MarkLocks;
     }
 }
 

@@ -9,8 +9,10 @@ use std::ops::Range;
 use std::path::Path;
 
 use ring::digest::{Context, SHA256};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use xsan_client::{Change, ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
+use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::proto::PointPiece;
 use xsan_protocol::proto::point_piece::Run;
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
@@ -27,11 +29,15 @@ const WRITES_MAX: usize = 32;
 /// A longer range is zeroed only where it has data.
 const ZERO_BYTES_MAX: u64 = 64 << 20;
 
+/// The bytes that all background reads of this process may ask for. They hold buffers of the gateway while they wait.
+static BACKGROUND_BYTES: Semaphore = Semaphore::const_new(4 * BATCH_BYTES_MAX as usize);
+
 /// A volume or snapshot at this host's node.
 #[derive(Clone, Debug)]
 pub struct LocalVolume {
     name: String,
     disk: Disk,
+    is_background: bool,
 }
 
 impl LocalVolume {
@@ -39,7 +45,7 @@ impl LocalVolume {
     pub async fn open(socket: &Path, export: &str, since: Option<&str>) -> Result<Self, TransferError> {
         let name = export.split('~').next().unwrap_or_default().to_owned();
         match Disk::open_here_since(socket, export, since).await {
-            Ok(disk) => Ok(Self { name, disk }),
+            Ok(disk) => Ok(Self { name, disk, is_background: export.ends_with(MIRROR_OWNER) }),
             Err(source) => Err(TransferError::Disk { volume: name, source }),
         }
     }
@@ -60,6 +66,8 @@ impl Readable for LocalVolume {
     }
 
     async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, VolumeError> {
+        let counted = if self.is_background { length.min(BATCH_BYTES_MAX as usize) } else { 0 };
+        let _permit = BACKGROUND_BYTES.acquire_many(counted as u32).await;
         self.named(self.disk.read(offset, length as u32).await)
     }
 

@@ -145,4 +145,40 @@ mod tests {
         assert_eq!(changes(0, &new, Some(&old)), [data(1, &[2, 3]), zero(3, 1), zero(5, 2), data(7, &[8])]);
         assert_eq!(changes(0, &new, None), [data(0, &[1, 2, 3]), data(4, &[5]), data(7, &[8])]);
     }
+
+    /// Two pages of this byte. `None`: they are damaged.
+    #[derive(Clone)]
+    struct Snapshot(Option<u8>);
+
+    impl Readable for Snapshot {
+        fn size_bytes(&self) -> u64 {
+            2 * PAGE
+        }
+
+        async fn read(&self, _: u64, length: usize) -> Result<Vec<u8>, VolumeError> {
+            let source = std::io::Error::other("damaged").into();
+            self.0.map(|byte| vec![byte; length]).ok_or(VolumeError::Disk { volume: "vm".into(), source })
+        }
+
+        async fn extents(&self, offset: u64, _: u32) -> Result<Vec<Extent>, VolumeError> {
+            self.outline(offset).await
+        }
+
+        async fn outline(&self, offset: u64) -> Result<Vec<Extent>, VolumeError> {
+            Ok(vec![Extent { offset, length: 2 * PAGE - offset, is_data: true, is_changed: true }])
+        }
+    }
+
+    /// Regression: one damaged page of the base stopped mirrors and backups for good.
+    #[tokio::test]
+    async fn a_damaged_base_makes_all_pages_changes_and_a_damaged_snapshot_fails() {
+        let first = async |new, base| {
+            Differences::new(&Snapshot(new), Some(&Snapshot(base)), 0..2 * PAGE).next().await
+        };
+        let changes = async |new, base| first(new, base).await.expect("readable").expect("a batch").changes;
+        assert_eq!(changes(Some(1), Some(1)).await, []);
+        assert_eq!(changes(Some(1), None).await, [Change::Data { offset: 0, data: pages(&[1, 1]) }]);
+        assert_eq!(changes(Some(0), None).await, [Change::Zero { offset: 0, length: 2 * PAGE }]);
+        assert!(first(None, Some(1)).await.is_err());
+    }
 }

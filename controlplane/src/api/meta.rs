@@ -135,6 +135,10 @@ impl MetaLink for Context {
         self.commit(Command::RemoveBucket(request.into_inner())).await
     }
 
+    async fn mark_locks(&self, request: Request<proto::MarkLocksRequest>) -> Answer<MetaLinkReply> {
+        self.commit(Command::MarkLocks(request.into_inner())).await
+    }
+
     async fn open_file_snapshot(&self, request: Request<proto::FileSnapshotName>) -> Answer<MetaLinkReply> {
         file_snapshots::open(self, &request.into_inner().name).await?;
         Ok(Response::new(MetaLinkReply {}))

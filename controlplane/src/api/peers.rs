@@ -165,7 +165,15 @@ pub async fn list(context: &Context) -> proto::ListPeersReply {
         let begin = Instant::now();
         match link.read(site).await {
             Ok(reply) => {
-                PeerStatus { own_name: reply.caller, answer_us: begin.elapsed().as_micros() as u64, ..known }
+                let answer_us = begin.elapsed().as_micros() as u64;
+                let problem =
+                    link.check_data_ports(site, &reply.nodes).await.err().map(|error| error.to_string());
+                PeerStatus {
+                    own_name: reply.caller,
+                    answer_us,
+                    problem: problem.unwrap_or_default(),
+                    ..known
+                }
             }
             Err(error) => PeerStatus { problem: error.to_string(), ..known },
         }

@@ -97,6 +97,16 @@ pub enum Origin {
     Connection(u64),
 }
 
+/// The rank of a request beside other work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// A read waits for the pace of background work.
+    Background,
+    Normal,
+    /// The volume gets fewer operations than its guaranteed minimum, so background work must wait.
+    Urgent,
+}
+
 /// A client's request to one group.
 #[derive(Debug)]
 pub struct Request {
@@ -105,8 +115,7 @@ pub struct Request {
     pub epoch: Epoch,
     pub durability: Durability,
     pub operation: GroupOperation,
-    /// The volume gets fewer operations than its guaranteed minimum, so background work must wait.
-    pub is_urgent: bool,
+    pub urgency: Urgency,
     /// Receives the data of a read. `None`: the read uses a buffer of the primary's shard.
     pub buffer: Option<BufferMut>,
 }

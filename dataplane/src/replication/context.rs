@@ -16,6 +16,7 @@ use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
 use super::action::{Action, Change, Origin, Reply, RequestId, Served};
+use super::background::BackgroundReads;
 use super::flush::{FlushWaiter, Flushes};
 use super::lineages::Lineages;
 use super::pace::{Pace, Work};
@@ -227,6 +228,7 @@ pub(super) struct Shared {
     pub early: Vec<(NodeId, Frame)>,
     pub push_window: PushWindow,
     pub pace: Pace,
+    pub background: BackgroundReads,
     /// Groups whose next push waits for the pace.
     pub paced: BTreeSet<GroupId>,
     /// The lineages and layers of the newest map.
@@ -275,6 +277,7 @@ impl Shared {
             early: Vec::new(),
             push_window: PushWindow::default(),
             pace: Pace::default(),
+            background: BackgroundReads::default(),
             paced: BTreeSet::new(),
             lineages: Lineages::default(),
             holds: BTreeMap::new(),
@@ -423,12 +426,14 @@ impl Context<'_> {
     }
 
     pub fn complete(&mut self, request: RequestId, result: Result<Reply, Code>) {
+        self.shared.background.on_answer(request);
         self.out.push(Action::Complete { request, result, served: Served::default() });
     }
 
     /// Answers a request that took some work, which began at `started_ns`.
     pub fn answer(&mut self, request: RequestId, reply: Reply, started_ns: u64, last: NodeId) {
         let served = Served::since(started_ns, self.now_ns, last);
+        self.shared.background.on_answer(request);
         self.out.push(Action::Complete { request, result: Ok(reply), served });
     }
 

@@ -19,7 +19,7 @@ use xsan_protocol::ids::{BlockKey, NodeId, VolumeHandle};
 use xsan_protocol::mutation::Mutation;
 use xsan_protocol::units::PageRange;
 
-use super::action::{GroupOperation, Origin, Reply, Request};
+use super::action::{GroupOperation, Origin, Reply, Request, Urgency};
 use super::context::{Context, ReadJob, ReadPurpose};
 use super::follower::{Follower, Role};
 use super::pace::ClientOperation;
@@ -36,7 +36,7 @@ impl Follower {
         let Some((handle, found)) = self.locate(context, key, pages) else {
             return context.complete(id, refusal);
         };
-        if request.is_urgent {
+        if request.urgency == Urgency::Urgent {
             context.shared.pace.on_urgent(context.now_ns);
         }
         let Some(key) = found.filter(|key| !self.replica.is_empty(context, *key, pages)) else {

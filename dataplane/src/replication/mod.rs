@@ -24,6 +24,7 @@ use xsan_protocol::ids::{
 use xsan_protocol::wire::header::Opcode;
 
 mod action;
+mod background;
 mod cold;
 mod context;
 mod driver;
@@ -55,7 +56,7 @@ mod store_events;
 mod usage;
 
 pub use action::{
-    Action, Change, GroupOperation, LISTED_BLOCKS_MAX, Origin, Reply, Request, RequestId, Served,
+    Action, Change, GroupOperation, LISTED_BLOCKS_MAX, Origin, Reply, Request, RequestId, Served, Urgency,
 };
 pub use context::Stores;
 pub use driver::{Driver, Output, StoreTable};
@@ -136,13 +137,30 @@ impl Replication {
 
     pub fn on_request(&mut self, request: Request, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
         self.begin(stores, now_ns, out);
+        let id = request.id;
+        if background::paced_bytes(&request).is_none() {
+            self.pass_to_group(request, stores, now_ns, out);
+        } else if self.shared.background.push(request) {
+            self.start_background_reads(stores, now_ns, out);
+        } else {
+            Context { shared: &mut self.shared, stores, now_ns, out }.complete(id, Err(Code::Busy));
+        }
+    }
+
+    fn start_background_reads(&mut self, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
+        while let Some(read) = self.shared.background.next(&mut self.shared.pace, now_ns) {
+            self.pass_to_group(read, stores, now_ns, out);
+        }
+    }
+
+    fn pass_to_group(&mut self, request: Request, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
         if self.groups.contains_key(&request.group) {
             self.with(request.group, stores, now_ns, out, |group, context| {
                 group.on_request(context, request)
             });
         } else {
-            let (result, served) = (Err(Code::NotPrimary), Served::default());
-            out.push(Action::Complete { request: request.id, result, served });
+            Context { shared: &mut self.shared, stores, now_ns, out }
+                .complete(request.id, Err(Code::NotPrimary));
         }
     }
 
@@ -414,6 +432,7 @@ impl Replication {
             || self.busy_group().is_some()
             || self.cold.needs_ticks()
             || !self.shared.paced.is_empty()
+            || self.shared.background.is_waiting()
             || !self.shared.scrubber.is_idle()
     }
 
@@ -460,6 +479,7 @@ impl Replication {
         {
             self.with_primary(id, stores, now_ns, out, |primary, context| primary.continue_resync(context));
         }
+        self.start_background_reads(stores, now_ns, out);
     }
 
     /// Calls `act` with the replica of a group in `store`, if there is one.

@@ -14,6 +14,7 @@
 //! - After two seconds without client operations, there is no limit.
 //! - While a volume is behind its minimum (`volume::minimum`), the rate is `RATE_URGENT`.
 //! - At other times, a push of weight n counts as an n-th of its bytes. So its floor is n times as high.
+//! - The reads of mirrors have the rate of a rebuild for themselves. So neither starves the other.
 //!
 //! Invariants
 //! - Each shard may push at least `RATE_MIN` (4 MiB/s), whatever clients do: redundancy always returns.
@@ -158,6 +159,8 @@ pub(super) struct Pace {
     was_tier: bool,
     /// Until this window, other work counts as waiting. `Work::Tier` asks first in each tick, and would starve it.
     others_wait_until: u64,
+    /// The time at which the granted reads of mirrors are paid.
+    reads_paid_ns: u64,
 }
 
 impl Default for Pace {
@@ -178,6 +181,7 @@ impl Default for Pace {
             urgent_until: 0,
             was_tier: false,
             others_wait_until: 0,
+            reads_paid_ns: 0,
         }
     }
 }
@@ -233,13 +237,37 @@ impl Pace {
         granted
     }
 
+    /// Like `grant`, for a read of a mirror.
+    pub fn grant_read(&mut self, now_ns: u64, bytes: usize) -> bool {
+        const SECOND_NS: u64 = 1_000_000_000;
+        self.end_windows(now_ns);
+        if self.window < self.busy_until {
+            if self.is_probing() || now_ns < self.reads_paid_ns {
+                return false;
+            }
+            let rate = if self.window < self.urgent_until {
+                RATE_URGENT
+            } else {
+                self.rate * u64::from(self.weights.rebuild)
+            };
+            let start_ns = self.reads_paid_ns.max(now_ns.saturating_sub(SECOND_NS / BURSTS_A_SECOND));
+            self.reads_paid_ns = start_ns + bytes as u64 * SECOND_NS / rate;
+        }
+        self.granted += bytes as u64;
+        true
+    }
+
+    const fn is_probing(&self) -> bool {
+        self.window % PROBE_EVERY >= PROBE_EVERY - PROBE_WINDOWS
+    }
+
     /// Whether `grant` would allow a push now.
     pub fn has_room(&mut self, now_ns: u64) -> bool {
         self.end_windows(now_ns);
         self.refill(now_ns);
         if self.window >= self.busy_until {
             self.allowance = self.allowance.max(1);
-        } else if self.window % PROBE_EVERY >= PROBE_EVERY - PROBE_WINDOWS {
+        } else if self.is_probing() {
             self.allowance = self.allowance.min(0);
         }
         self.allowance > 0
@@ -401,5 +429,22 @@ mod tests {
         assert!((90_000..=110_000).contains(&percentile.ns), "{} ns", percentile.ns);
         (0..20_000u64).for_each(|i| percentile.add((i * 37 % 100 + 1) * 100));
         assert!((9_000..=11_000).contains(&percentile.ns), "{} ns", percentile.ns);
+    }
+
+    #[test]
+    fn reads_of_mirrors_give_way_to_delayed_clients_but_not_to_a_rebuild() {
+        let mut pace = Pace::default();
+        assert!((0..1000).all(|_| pace.grant_read(0, 16 * UNIT)), "no client works");
+        (1000..2000).for_each(|ms| pace.on_operation(ms * MS, SMALL_WRITE, 100_000));
+        let (mut read, mut pushed) = (0, 0);
+        for ms in 3200..6200 {
+            let granted = [pace.grant_read(ms * MS, UNIT), pace.grant(ms * MS, Work::Rebuild, UNIT)];
+            pace.on_operation(ms * MS, SMALL_WRITE, 1_000_000);
+            if ms >= 5200 {
+                (read, pushed) = (read + u64::from(granted[0]), pushed + u64::from(granted[1]));
+            }
+        }
+        let floor = RATE_MIN / UNIT as u64;
+        assert!(read.abs_diff(floor) <= 2 && pushed.abs_diff(floor) <= 2, "{read} and {pushed} units");
     }
 }

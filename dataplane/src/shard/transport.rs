@@ -45,8 +45,8 @@ impl Transport for ShardTransport {
 
     fn send(&self, number: u64, to: Target, durability: Durability, operation: GroupOperation) {
         let id = RequestId { origin: Origin::Shard(self.identity.shard), number };
-        let Target { group, epoch, is_urgent, .. } = to;
-        let request = Request { id, group, epoch, durability, operation, is_urgent, buffer: None };
+        let Target { group, epoch, urgency, .. } = to;
+        let request = Request { id, group, epoch, durability, operation, urgency, buffer: None };
         self.handle.push(if to.node != self.identity.node {
             Event::Send { number, peer: (to.node, to.shard), frame: wire::request_frame(&request) }
         } else if to.shard != self.identity.shard {

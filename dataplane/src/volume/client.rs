@@ -41,8 +41,8 @@ use super::minimum::{Accounts, Minimums};
 use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
 use super::request::{
-    BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, Present, Refusal, Segment, Volumes,
-    ZEROES_BYTES, ZEROES_PARTS_MAX,
+    BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, PeerKind, Present, Refusal, Segment,
+    Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX,
 };
 use super::routes::Routes;
 use super::split::{self, Address, ZeroPart};
@@ -50,7 +50,7 @@ use super::waits::{Wait, Waits};
 use super::writers::Writer;
 use crate::disk::buffers::{Buffer, BufferPool};
 use crate::disk::runtime::spawn;
-use crate::replication::{GroupOperation, Reply};
+use crate::replication::{GroupOperation, Reply, Urgency};
 use crate::stats::Stage;
 use crate::stats::volumes::PartTimes;
 use crate::store::PageData;
@@ -108,8 +108,7 @@ pub struct Target {
     pub epoch: Epoch,
     pub node: NodeId,
     pub shard: ShardIndex,
-    /// See [`crate::replication::Request`].
-    pub is_urgent: bool,
+    pub urgency: Urgency,
 }
 
 /// The client of one shard, shared by all gateway sessions of the shard.
@@ -146,8 +145,7 @@ pub(super) struct Context {
     address: Address,
     pub pool: PoolId,
     durability: Durability,
-    /// The volume is behind its minimum.
-    is_urgent: bool,
+    urgency: Urgency,
     iops_min: u64,
     deadline_ns: u64,
     client: Client,
@@ -219,7 +217,8 @@ impl VolumeClient {
     /// Enters a part of a request into that list. The node's own work has no client, and is left out.
     fn begin_wait(&self, context: &Context) -> Option<Wait<'_>> {
         let since_ns = context.deadline_ns - context.client.timeout().as_nanos() as u64;
-        context.client.connection().get().map(|_| self.waits.begin(context.volume, since_ns))
+        let client = context.client.connection().get().filter(|_| context.urgency != Urgency::Background);
+        client.map(|_| self.waits.begin(context.volume, since_ns))
     }
 
     /// Describes from the map why a volume could not be opened.
@@ -257,7 +256,7 @@ impl VolumeClient {
         }
         // The gateway for NVMe knows which of its hosts may write.
         if volume.nvme.as_ref().is_some_and(|namespace| namespace.reservation != 0)
-            && !request.client.peer.is_nvme
+            && request.client.peer.kind != PeerKind::Nvme
             && matches!(
                 request.operation,
                 BlockOperation::Write { .. }
@@ -269,7 +268,7 @@ impl VolumeClient {
         }
         let connection = request.client.connection().get_or_init(|| {
             let client = || Writer::of(request.client.peer, &map, self.transport.node());
-            let inherits_nothing = is_internal(&volume.name) || request.client.peer.is_nvme;
+            let inherits_nothing = is_internal(&volume.name) || request.client.peer.kind == PeerKind::Nvme;
             self.dirty.connect(volume.id, if inherits_nothing { Writer::Service } else { client() })
         });
         match request.operation {
@@ -287,7 +286,11 @@ impl VolumeClient {
             address: Address { lineage: volume.lineage, token: client.token },
             pool: volume.pool,
             durability: volume.durability,
-            is_urgent: self.minimums.is_behind(volume.id),
+            urgency: match (client.peer.kind, self.minimums.is_behind(volume.id)) {
+                (PeerKind::Background, _) => Urgency::Background,
+                (_, false) => Urgency::Normal,
+                (_, true) => Urgency::Urgent,
+            },
             iops_min: volume.limits.iops_min,
             deadline_ns: self.deadline_ns(&client),
             client,
@@ -303,13 +306,13 @@ impl VolumeClient {
     pub(super) fn start(
         &self,
         group: GroupId,
-        (durability, is_urgent): (Durability, bool),
+        (durability, urgency): (Durability, Urgency),
         operation: GroupOperation,
     ) -> Option<(NodeId, PendingRequest)> {
         let (map, own) = (self.transport.map(), self.transport.node());
         let (node, shard, epoch, incarnation) = self.routes.borrow_mut().of(&map, own, group)?.primary?;
         let (number, call) = self.pending.start(Destination::Primary { node, incarnation, group });
-        self.transport.send(number, Target { group, epoch, node, shard, is_urgent }, durability, operation);
+        self.transport.send(number, Target { group, epoch, node, shard, urgency }, durability, operation);
         Some((node, call))
     }
 
@@ -324,7 +327,7 @@ impl VolumeClient {
         let node = self.transport.node();
         let (shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), node, group)?.local?;
         let (number, call) = self.pending.start(Destination::Local { since_ns });
-        let target = Target { group, epoch, node, shard, is_urgent: context.is_urgent };
+        let target = Target { group, epoch, node, shard, urgency: context.urgency };
         self.transport.send(number, target, context.durability, read.clone());
         call.await.ok()
     }
@@ -344,7 +347,9 @@ impl VolumeClient {
         let (mut backoff, wait) = (BACKOFF, self.begin_wait(context));
         // The start of the first attempt that failed, and the error of the last one.
         let mut retried: Option<(u64, Code)> = None;
-        let mut is_local = matches!(operation, GroupOperation::Read { .. });
+        // A wait for the pace would look like a local device that hangs.
+        let mut is_local =
+            matches!(operation, GroupOperation::Read { .. }) && context.urgency != Urgency::Background;
         loop {
             if let Some(code) = failed.get() {
                 return Err(code);
@@ -358,7 +363,7 @@ impl VolumeClient {
                 (self.transport.node(), Ok(answer))
             } else {
                 let started =
-                    self.start(route.group, (context.durability, context.is_urgent), operation.clone());
+                    self.start(route.group, (context.durability, context.urgency), operation.clone());
                 let node = started.as_ref().map_or(NodeId(0), |(node, _)| *node);
                 wait.iter().for_each(|wait| wait.on_sent(node, route.group));
                 match started {

@@ -12,7 +12,7 @@ use xsan_protocol::map::{ClusterMap, Durability, Volume};
 use xsan_protocol::objects::is_internal;
 
 use super::client::{BACKOFF, Context, VolumeClient};
-use crate::replication::GroupOperation;
+use crate::replication::{GroupOperation, Urgency};
 
 /// One direction of one move: the lineage that the data gets, and the number of reversals so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,10 +120,11 @@ impl VolumeClient {
             let one = map.moves.to(key.lineage).map(|(_, one)| one);
             let pool = one.and_then(|one| map.pools.get(&one.pool)).ok_or(Code::Fenced)?;
             let group = pool.group_of(key.lineage, key.index);
-            let outcome = match self.start(group, (Durability::EveryWrite, false), operation.clone()) {
-                Some((_, call)) => call.await,
-                None => Err(Code::GroupInactive),
-            };
+            let outcome =
+                match self.start(group, (Durability::EveryWrite, Urgency::Normal), operation.clone()) {
+                    Some((_, call)) => call.await,
+                    None => Err(Code::GroupInactive),
+                };
             match outcome {
                 Ok(_) => return Ok(()),
                 Err(code) if code.retry() == Retry::Never => return Err(code),

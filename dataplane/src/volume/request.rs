@@ -58,14 +58,23 @@ pub struct Peer {
     pub address: Option<IpAddr>,
     /// The process of a client on a Unix socket. 0: unknown.
     pub pid: u32,
-    /// It is an NVMe host, which changes its node without a new open. So the cluster keeps its losses, and not this node.
-    pub is_nvme: bool,
+    pub kind: PeerKind,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PeerKind {
+    #[default]
+    Ordinary,
+    /// An NVMe host changes its node without a new open. So the cluster keeps its losses, and not this node.
+    Nvme,
+    /// It reads a point of a mirror, and gives way to other clients.
+    Background,
 }
 
 impl Client {
     /// The time for which its requests are retried.
     pub(super) const fn timeout(&self) -> Duration {
-        if self.peer.is_nvme { NVME_TIMEOUT } else { IO_TIMEOUT }
+        if matches!(self.peer.kind, PeerKind::Nvme) { NVME_TIMEOUT } else { IO_TIMEOUT }
     }
 
     pub fn new(token: FencingToken, peer: Peer) -> Self {

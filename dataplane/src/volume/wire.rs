@@ -13,7 +13,7 @@ use xsan_protocol::wire::replication::PlaceMeta;
 use super::pending::Answer;
 use crate::disk::buffers::{Buffer, BufferPool};
 use crate::net::frame::{Frame, Meta};
-use crate::replication::{GroupOperation, Reply, Request, RequestId, Served};
+use crate::replication::{GroupOperation, Reply, Request, RequestId, Served, Urgency};
 use crate::store::PageData;
 
 const PAGE: u32 = PAGE_SIZE as u32;
@@ -29,9 +29,11 @@ pub fn request_frame(request: &Request) -> Frame {
     if request.durability == Durability::EveryWrite {
         header.flags |= flags::EVERY_WRITE;
     }
-    if request.is_urgent {
-        header.flags |= flags::URGENT;
-    }
+    header.flags |= match request.urgency {
+        Urgency::Background => flags::BACKGROUND,
+        Urgency::Normal => 0,
+        Urgency::Urgent => flags::URGENT,
+    };
     let mut set = |opcode, key, offset, length, fua| {
         header.opcode = opcode;
         header.key = key;
@@ -167,7 +169,11 @@ pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
         epoch: header.epoch,
         durability: if every_write { Durability::EveryWrite } else { Durability::OnFlush },
         operation,
-        is_urgent: header.flags & flags::URGENT != 0,
+        urgency: match header.flags & (flags::BACKGROUND | flags::URGENT) {
+            0 => Urgency::Normal,
+            flags::BACKGROUND => Urgency::Background,
+            _ => Urgency::Urgent,
+        },
         buffer: None,
     })
 }

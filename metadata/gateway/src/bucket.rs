@@ -3,11 +3,13 @@
 //! Each call waits through a takeover of the service, and acts once.
 //! A change that fails with 5 `Timeout` may or may not have been made. All other errors mean that it was not.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use xsan_meta_core::Call;
 use xsan_meta_core::proto::{
-    Attributes, BucketName, BucketRecord, CloseBucket, GetBucket, LookUp, Put, PutPart, Refusal, Rule, Stored,
+    Attributes, BucketName, BucketRecord, CloseBucket, Configure, GetBucket, LookUp, Put, PutPart, Refusal,
+    Rule, Stored,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, Conflicts};
@@ -66,6 +68,10 @@ impl Bucket {
 
     /// Sends a call that moves no data, such as `LookUp`, `List`, `Delete`, `CompleteUpload` or `Configure`.
     pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
+        // The cluster must know of the lock first, so that no rejoin of a mirror drops locked versions.
+        if (&call as &dyn Any).downcast_ref::<Configure>().is_some_and(|change| change.lock.is_some()) {
+            self.client.router.link.mark_locks(self.record.store).await?;
+        }
         loop {
             match self.call_in(&self.client.session().await?, call.clone()).await {
                 Err(refusal) if refusal.reason() == Code::SessionEnded => {}

@@ -194,6 +194,15 @@ impl Link {
         self.client.clone().add_bucket(request).await.map(drop).map_err(refusal)
     }
 
+    pub(crate) async fn mark_locks(&self, object_store: u64) -> Result<()> {
+        self.client
+            .clone()
+            .mark_locks(proto::MarkLocksRequest { store: object_store })
+            .await
+            .map(drop)
+            .map_err(refusal)
+    }
+
     /// Removes a closed bucket from the catalog, and returns the catalog without it.
     pub(crate) async fn remove_bucket(&self, bucket: &proto::Bucket) -> Result<Arc<Catalog>> {
         let has_mirrors = self.feature_level.load(Ordering::Relaxed) >= FeatureLevel::MIRRORS.number();

@@ -158,7 +158,10 @@ pub mod flags {
     pub const STABLE: u16 = 1024;
     /// The sender's store must pack copied data before it gets more. In `AppendOk` and `PeerInfo`. Needs feature level 6.
     pub const PACKING: u16 = 2048;
-    pub const ALL: u16 = PACKING
+    /// The read waits for the pace of background work. Needs feature level 6.
+    pub const BACKGROUND: u16 = 4096;
+    pub const ALL: u16 = BACKGROUND
+        | PACKING
         | STABLE
         | ROOM
         | FUA

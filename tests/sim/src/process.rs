@@ -10,7 +10,8 @@ use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_dataplane::io::{DiskCompletion, DiskOk};
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::replication::{
-    Change, Driver, GroupOperation, Origin, Output, Reply, Request, RequestId, ScrubOrder, unreachable_reply,
+    Change, Driver, GroupOperation, Origin, Output, Reply, Request, RequestId, ScrubOrder, Urgency,
+    unreachable_reply,
 };
 use xsan_dataplane::store::StoreSpace;
 use xsan_dataplane::testing::InvariantChecks;
@@ -592,7 +593,7 @@ impl World {
                 epoch,
                 durability,
                 operation: GroupOperation::Flush,
-                is_urgent: false,
+                urgency: Urgency::Normal,
                 buffer: None,
             });
         }
@@ -639,7 +640,7 @@ impl World {
         let number = process.call(purpose, node, group)?;
         let id = RequestId { origin: Origin::Shard(SHARD), number };
         let request =
-            Request { id, group, epoch, durability, operation: what, is_urgent: false, buffer: None };
+            Request { id, group, epoch, durability, operation: what, urgency: Urgency::Normal, buffer: None };
         let input = if node == own {
             Input::Request(request)
         } else {

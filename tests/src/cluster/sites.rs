@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::cluster::network::Network;
 use crate::cluster::node::{NodeOptions, Security};
 use crate::cluster::{Cluster, RESYNC_DEADLINE};
-use crate::faults::switch::Link;
+use crate::faults::switch::{Link, Ports};
 use crate::support::wait::{Look, until};
 
 /// The name of each site at the other one.
@@ -53,6 +53,11 @@ impl Sites {
 
     pub fn link(&self) {
         self.set_cable(self.cable);
+    }
+
+    /// Lets a firewall between the sites drop the packets to these ports.
+    pub fn close(&self, ports: Ports) {
+        self.set_cable(Link { closed: Some(ports), ..self.cable });
     }
 
     pub fn cut(&self) {

@@ -8,7 +8,10 @@ use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::sites::Sites;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::faults::switch::Ports;
+use xsan_tests::guests::hypervisor::Hypervisor;
 use xsan_tests::load::nbd::Client;
+use xsan_tests::load::nvme::{Controller, Identity, gateway};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
@@ -213,4 +216,57 @@ fn both_sites_report_a_late_mirror_and_the_source_deletes_no_point() {
     ok(a, "peer delete site-b");
     b.wait_finding("MIRROR_FAILING", "vm", true).unwrap();
     assert_has(b, &format!("vm@{}", name(&first)), &content);
+}
+
+#[test]
+fn a_pool_arrives_with_its_later_files_while_a_node_of_each_site_is_dead() {
+    let mut sites = start([3, 3]);
+    let host = Hypervisor::start(&sites.clusters[0]).unwrap();
+    let add_file = |sites: &Sites, file: &str, seed| {
+        host.libvirt.virsh(&["vol-create-as", "xsan-pool", file, "16M"]).unwrap();
+        sites.clusters[0].fill(0, &format!("xsan-pool/{file}"), 12 * MIB, seed).unwrap()
+    };
+    let first = add_file(&sites, "first.img", 1);
+    ok(&sites.clusters[0], "mirror create vms --pool xsan-pool --to site-b --every 1h --rate 1MiB");
+    sites.wait_mirror(1, "vms", |status| status["percent"].as_u64().is_some_and(|done| done > 0)).unwrap();
+    sites.clusters[0].kill_node(1).unwrap();
+    sites.clusters[1].kill_node(2).unwrap();
+    in_the_end(&sites.clusters[0], "mirror set vms --rate 50MiB");
+    let later = add_file(&sites, "later.img", 2);
+    in_the_end(&sites.clusters[1], "mirror promote vms");
+    assert_has(&sites.clusters[1], "xsan-pool/first.img", &first);
+    assert_has(&sites.clusters[1], "xsan-pool/later.img", &later);
+}
+
+/// Regression: the paths of all NVMe hosts waited for the peer, and `peer list` tried only the control port.
+#[test]
+fn a_silent_peer_delays_only_the_hosts_of_mirrored_volumes() {
+    let mut sites = start([1, 1]);
+    let a = &sites.clusters[0];
+    ok(a, "cluster secure --yes --allow 0.0.0.0/0=tenant:none-");
+    let [mirrored, plain] = ["mirrored", "plain"].map(|name| {
+        ok(a, &format!("volume create --name {name} --size 4MiB"));
+        let host = Identity::add(a, name).unwrap();
+        (host.export(a, name).unwrap(), host)
+    });
+    ok(a, "mirror create vm mirrored --to site-b --every 1h");
+    sites.sync(0, "vm").unwrap();
+    assert!(ok(a, "peer list").contains("answers in"));
+    sites.close(Ports::Objects);
+    assert!(ok(a, "peer list").contains("not at port 9001"));
+
+    sites.cut();
+    sites.clusters[0].kill_all().and_then(|()| sites.clusters[0].restart(0)).unwrap();
+    let write = |(namespace, host): &(u32, Identity)| {
+        let mut controller = Controller::active(gateway(&sites.clusters[0], 0), host)?;
+        anyhow::Ok(controller.io.write(*namespace, 0, &[1; PAGE])?)
+    };
+    let wait_written = |export| {
+        let look = || Ok(write(export).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done));
+        until("a write", SETTLE_DEADLINE, look).unwrap();
+    };
+    wait_written(&plain);
+    assert!(write(&mirrored).is_err(), "the peer may have taken the volume over");
+    sites.link();
+    wait_written(&mirrored);
 }

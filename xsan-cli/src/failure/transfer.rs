@@ -79,7 +79,13 @@ fn of_repository(error: &RepositoryError) -> Cow<'static, str> {
         RepositoryError::NoPoint { .. }
         | RepositoryError::NothingToVerify
         | RepositoryError::DeletedMeanwhile => "xsan-cli backup list shows the points".into(),
-        RepositoryError::Ambiguous { volume, .. } => format!("name the point as {volume}@POINT").into(),
+        RepositoryError::BuiltOn { .. } => "give --with-later to delete the later points too".into(),
+        RepositoryError::BeingRead { .. } => {
+            "wait for the restore; after a kill, delete the point's file .reading-TIME".into()
+        }
+        RepositoryError::Ambiguous { volume, .. } | RepositoryError::Namesakes { volume } => {
+            format!("name the point as {volume}@POINT").into()
+        }
         _ => error.code().remedy().into(),
     }
 }

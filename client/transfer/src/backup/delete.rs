@@ -32,35 +32,33 @@ pub async fn delete(monitor: &Monitor, options: DeleteOptions) -> Result<Vec<Poi
         let repository = Repository::open(&monitor, &options.place)?;
         // A bare name is only a volume. Else a repeated command would delete the file system of that name.
         let volume = source::normal_form(&options.volume);
-        let catalog = Catalog::read(&repository, Some(&volume))?;
+        let mut catalog = Catalog::read(&repository, Some(&volume))?;
         let doomed = choose(&catalog, &volume, &options).map_err(|error| repository.error(error))?;
         if !options.is_dry {
             for point in &doomed {
                 // A restore or a backup may have begun meanwhile.
-                let now = Catalog::read(&repository, Some(&volume))?;
+                catalog = catalog.read_again(&repository, &volume)?;
                 let one = DeleteOptions {
                     points: Some(vec![point.id.clone()]),
                     with_later: false,
                     ..options.clone()
                 };
-                choose(&now, &volume, &one).map_err(|error| repository.error(error))?;
-                now.delete(&repository, &volume, &point.id)?;
+                choose(&catalog, &volume, &one).map_err(|error| repository.error(error))?;
+                catalog.delete(&repository, &volume, &point.id)?;
             }
             delete_versions(&repository, &volume, |id| doomed.iter().any(|point| point.id == id))?;
         }
-        Ok(doomed.into_iter().map(PointInfo::of).collect())
+        Ok(doomed.iter().map(PointInfo::of).collect())
     })
     .await
 }
 
-fn choose<'a>(
-    catalog: &'a Catalog,
-    volume: &'a str,
-    options: &DeleteOptions,
-) -> Result<Vec<&'a Point>, RepositoryError> {
-    let all = || catalog.of(volume).map(|point| point.id.clone()).collect();
+fn choose(catalog: &Catalog, volume: &str, options: &DeleteOptions) -> Result<Vec<Point>, RepositoryError> {
+    let damaged = catalog.damaged_points(volume);
+    let points = || damaged.iter().chain(catalog.of(volume));
+    let all = || points().map(|point| point.id.clone()).collect();
     let mut ids = BTreeSet::from_iter(options.points.clone().unwrap_or_else(all));
-    if let Some(id) = ids.iter().find(|id| catalog.find(volume, id).is_none()) {
+    if let Some(id) = ids.iter().find(|id| points().all(|point| point.id != **id)) {
         return Err(RepositoryError::NoPoint { wanted: format!("{volume}@{id}") });
     } else if ids.is_empty() {
         return Err(RepositoryError::NoPoint { wanted: volume.to_owned() });
@@ -81,7 +79,7 @@ fn choose<'a>(
             ids.insert(point.id.clone());
         }
     }
-    let doomed = Vec::from_iter(catalog.of(volume).rev().filter(|point| ids.contains(&point.id)));
+    let doomed = Vec::from_iter(points().rev().filter(|point| ids.contains(&point.id)).cloned());
     match doomed.iter().find(|point| catalog.is_being_read(point, now_unix_ms())) {
         Some(point) => Err(RepositoryError::BeingRead { point: point.name() }),
         None => Ok(doomed),

@@ -135,9 +135,7 @@ pub enum RepositoryError {
     PassphraseNeeded { point: String, is_wrong: bool },
     #[error("{later} builds on {point}")]
     BuiltOn { point: String, later: String },
-    #[error(
-        "several volumes had the name {volume}, perhaps in other clusters; name their points as {volume}@POINT"
-    )]
+    #[error("several volumes had the name {volume}, perhaps in other clusters")]
     Namesakes { volume: String },
     #[error("a restore reads {point}, or was killed within the last week")]
     BeingRead { point: String },

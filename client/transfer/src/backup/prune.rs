@@ -73,6 +73,14 @@ pub fn surplus(catalog: &Catalog, new: &Point, keep: usize, adopts: bool) -> Sur
     Surplus { points, expired_before, notes }
 }
 
+/// Checks a point of `surplus` against a later listing. A restore, a backup or a deletion may have come between.
+pub fn is_still_surplus(catalog: &Catalog, volume: &str, (id, new): (&str, &str), now_unix_ms: u64) -> bool {
+    let is_whole = |point| catalog.whole_chain(point).is_some();
+    catalog.find(volume, new).is_some_and(is_whole)
+        && !catalog.find(volume, id).is_some_and(|point| catalog.is_being_read(point, now_unix_ms))
+        && !catalog.of(volume).filter(|later| later.base.as_deref() == Some(id)).any(is_whole)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -149,5 +157,29 @@ mod tests {
     fn a_backup_of_one_volume_leaves_the_newest_point_of_its_companion_complete() {
         assert_eq!(deleted(&["ab:ab", "ab:ab", "ab:ab+", "a:a", "a:a"], 1), "30");
         assert_eq!(deleted(&["ab:ab", "b:b", "a:a"], 1), "0");
+    }
+
+    /// Regression: `--keep` deleted by one listing, however long that took.
+    #[test]
+    fn a_restore_a_backup_or_a_deletion_after_the_choice_spares_the_point() {
+        let changes: [fn(&Repository, &Catalog) -> bool; 3] = [
+            |repository, _| repository.put(&point("a", "0", 0).reading_file(0), &[]).is_ok(),
+            |repository, _| Point { base: Some("0".into()), ..point("a", "2", 0) }.commit(repository).is_ok(),
+            |repository, catalog| catalog.delete(repository, "a", "1").is_ok(),
+        ];
+        for change in changes {
+            let directory = tempfile::tempdir().expect("a directory");
+            let repository =
+                Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
+            ["0", "1"].iter().for_each(|id| point("a", id, 0).commit(&repository).expect("writable"));
+            let catalog = Catalog::read(&repository, Some("a")).expect("readable");
+            assert!(is_still_surplus(&catalog, "a", ("0", "1"), 1) && change(&repository, &catalog));
+            assert!(!is_still_surplus(
+                &catalog.read_again(&repository, "a").expect("readable"),
+                "a",
+                ("0", "1"),
+                1
+            ));
+        }
     }
 }

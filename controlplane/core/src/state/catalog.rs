@@ -135,6 +135,19 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
+    pub(super) fn mark_locks(
+        &mut self,
+        mark: &proto::MarkLocksRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let index = self.catalog.stores.iter().position(|store| store.id == mark.store);
+        let index = index.ok_or(StateError::StoreRemoved { id: mark.store })?;
+        if !self.catalog.stores[index].has_locks {
+            self.change_catalog(touched).stores[index].has_locks = true;
+        }
+        Ok(Reply::Done)
+    }
+
     pub(super) fn add_key(&mut self, key: &AccessKey, touched: &mut Touched) -> Result<Reply, StateError> {
         check_name("key", &key.name)?;
         if !key.user.is_empty() && self.roster().user(&key.user).is_none() {

@@ -210,6 +210,17 @@ impl ClusterState {
     }
 
     fn take_step(&mut self, edit: &mut Edit, step: &Step) -> Result {
+        // The first of these follows each rejoin. The others lead to the deletion of its snapshots.
+        if matches!(
+            step,
+            Step::Stabilize(_)
+                | Step::Forget(_)
+                | Step::Delete(_)
+                | Step::BeginTransfer(_)
+                | Step::ForcePromotion(_)
+        ) {
+            self.save_diverged_locks(edit)?;
+        }
         let mirror = &mut edit.mirror;
         match step {
             Step::Create(new) => self.add_members(edit, &new.members.clone().unwrap_or_default())?,

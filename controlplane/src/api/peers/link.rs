@@ -54,6 +54,10 @@ pub fn node_of(entrance: &Entrance) -> Option<SiteNode> {
     })
 }
 
+fn endpoint(address: SocketAddr) -> Endpoint {
+    Endpoint::from_shared(format!("http://{address}")).expect("an address is valid")
+}
+
 fn silent(site: &Site, reason: &str) -> ApiError {
     let object = format!("peer {}", site.name);
     ApiError::Refused(Refusal { code: Code::PeerSilent, message: format!("{object} {reason}"), object })
@@ -103,9 +107,7 @@ impl PeerLink {
                 let dialer = Dialer::Peer(self.trust.clone(), key.clone());
                 attempts.push(async move {
                     sleep(delay).await;
-                    let endpoint =
-                        Endpoint::from_shared(format!("http://{address}")).expect("an address is valid");
-                    let client = ClusterClient::new(dialer.lazy_channel(&endpoint))
+                    let client = ClusterClient::new(dialer.lazy_channel(&endpoint(address)))
                         .max_decoding_message_size(API_MESSAGE_MAX);
                     let reply = timeout(ANSWER_WAIT, ask(client.clone()))
                         .await
@@ -137,6 +139,27 @@ impl PeerLink {
             return Ok(reply.into_inner());
         }
         self.search(site, |mut client| async move { client.read_mirrors(ReadMirrorsRequest {}).await }).await
+    }
+
+    /// Checks that a worker on this node could reach one of the peer's `nodes`. Before their xsan-meta runs, they have no port.
+    pub async fn check_data_ports(&self, site: &Site, nodes: &[SiteNode]) -> Result<(), ApiError> {
+        let (mut attempts, mut port) = (FuturesUnordered::new(), None);
+        for node in nodes.iter().filter(|node| node.data_port != 0) {
+            port.get_or_insert(node.data_port);
+            for address in node.endpoints(node.data_port).take(ADDRESSES_MAX - attempts.len()) {
+                let dialer = Dialer::Peer(self.trust.clone(), node.key.clone());
+                attempts.push(async move {
+                    matches!(timeout(ANSWER_WAIT, dialer.channel(&endpoint(address))).await, Ok(Ok(_)))
+                });
+            }
+        }
+        match port {
+            Some(port) if !attempts.any(std::future::ready).await => Err(silent(
+                site,
+                &format!("answers, but not at port {port}, which sends the points; check the firewalls"),
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub async fn pair(&mut self, site: &Site, request: PairRequest) -> Result<ReadMirrorsReply, ApiError> {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeHandle;
+use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::Closed;
@@ -22,7 +23,7 @@ use super::wire::{self, ContextQuery, ExportQuery, OptionHeader, hello, option, 
 use crate::gateway::Attachment;
 use crate::net::receive::Receiver;
 use crate::net::stream::{Reader, Socket, Writer};
-use crate::volume::request::{Export, Opener, Refusal, Volumes};
+use crate::volume::request::{Export, Opener, PeerKind, Refusal, Volumes};
 
 /// Longest payload of an option. A client that announces a longer one is disconnected.
 const OPTION_BYTES_MAX: u32 = 64 * 1024;
@@ -33,13 +34,14 @@ const OPTIONS_MAX: usize = 4096;
 pub(super) struct Negotiated<V: Volumes> {
     pub attachment: Attachment<V>,
     pub agreed: Agreed,
+    pub kind: PeerKind,
 }
 
 /// The step that follows an option.
 enum Next<V: Volumes> {
     Option,
     StartTls,
-    Transmission(Attachment<V>),
+    Transmission(Attachment<V>, PeerKind),
     /// The client ended the handshake with `ABORT`.
     End,
 }
@@ -74,10 +76,10 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
                 (handshake.structured, handshake.selected) = (false, None);
                 handshake.access.start_tls(receiver.stream(), writer).await?;
             }
-            Next::Transmission(attachment) => {
+            Next::Transmission(attachment, kind) => {
                 handshake.access.bind_to(receiver.stream(), &attachment.export.name);
                 let agreed = handshake.agreed_for(&attachment.export);
-                return Ok(Some(Negotiated { attachment, agreed }));
+                return Ok(Some(Negotiated { attachment, agreed, kind }));
             }
         }
     }
@@ -226,7 +228,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         let attachment = self.attach(name).await.map_err(Closed::Refused)?;
         let flags = wire::export_flags(self.structured, attachment.export.is_read_only);
         wire::export_name_reply(out, attachment.export.size_bytes, flags, self.no_zeroes);
-        Ok(Next::Transmission(attachment))
+        Ok(Next::Transmission(attachment, kind_of(name)))
     }
 
     async fn on_go(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Next<V> {
@@ -240,7 +242,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         match self.attach(query.name).await {
             Ok(attachment) => {
                 self.describe(out, option::GO, &attachment.export, query.wants_name);
-                Next::Transmission(attachment)
+                Next::Transmission(attachment, kind_of(query.name))
             }
             Err(refusal) => {
                 refuse(out, option::GO, open_refusal(refusal.code), refusal.reason());
@@ -327,6 +329,11 @@ impl<'a, V: Volumes> Handshake<'a, V> {
         let export = self.volumes.open(name, opener).await?;
         Ok(Attachment { volumes: self.volumes.clone(), export })
     }
+}
+
+/// The control process admits the owner of mirrors only to their points.
+fn kind_of(name: &str) -> PeerKind {
+    if split_owner(name).1 == Some(MIRROR_OWNER) { PeerKind::Background } else { PeerKind::Ordinary }
 }
 
 /// Splits the name of an export into the name of the volume and that of its owner: `VOLUME~OWNER`.

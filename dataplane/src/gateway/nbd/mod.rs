@@ -279,7 +279,7 @@ impl<V: Volumes> Gateway<V> {
             .await?
         {
             Some(negotiated) => {
-                let peer = Peer { address, pid: opener.pid, is_nvme: false };
+                let peer = Peer { address, pid: opener.pid, kind: negotiated.kind };
                 session::run(receiver, writer, (socket, peer), negotiated, self).await
             }
             None => {

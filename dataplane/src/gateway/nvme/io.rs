@@ -24,7 +24,7 @@ use super::wire::{Command, SECTOR_SHIFT, Status, TRANSFER_MAX, number};
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::gateway::budget::{Budget, Permit, Slots};
 use crate::gateway::limits::Throttle;
-use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Client, Peer, Volumes};
+use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Client, Peer, PeerKind, Volumes};
 
 const FLUSH: u8 = 0x00;
 const WRITE: u8 = 0x01;
@@ -168,7 +168,7 @@ impl Queue {
             return Ok(used.clone());
         }
         let namespace = self.of_io().namespace(number).ok_or(Status::INVALID_NAMESPACE)?;
-        let peer = Peer { address: Some(self.ends[0]), pid: 0, is_nvme: true };
+        let peer = Peer { address: Some(self.ends[0]), pid: 0, kind: PeerKind::Nvme };
         let (volume, client) = (namespace.volume, Client::part_of(namespace.client.clone(), peer));
         let (has_limits, has_changed, has_logged) = Default::default();
         let throttle = self.shared.counters.throttles.of(volume);

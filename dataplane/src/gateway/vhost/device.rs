@@ -85,7 +85,7 @@ impl<V: Volumes> Device<V> {
             budget,
             client: Client::part_of(
                 connection.client.clone(),
-                Peer { address: None, pid: connection.pid, is_nvme: false },
+                Peer { pid: connection.pid, ..Peer::default() },
             ),
             connection,
             opening: RefCell::new(Opening::Closed),

@@ -31,7 +31,7 @@ use super::reads::answer_read;
 use super::requests::{Waiting, is_stable, target_of};
 use super::truncation::is_behind_end;
 use crate::disk::buffers::Claim;
-use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
+use crate::replication::action::{GroupOperation, Reply, Request, RequestId, Urgency};
 use crate::replication::context::{Context, PartialWrite, ReadPurpose};
 use crate::replication::lineages::{LayerTree, View};
 use crate::replication::stack::{Run, Stack, extend, within};
@@ -465,7 +465,8 @@ impl Primary {
     ) {
         let operation = GroupOperation::Read { key, pages };
         let (group, epoch, durability) = (self.id, self.epoch, Durability::OnFlush);
-        let request = Request { id, group, epoch, durability, operation, is_urgent: false, buffer: None };
+        let request =
+            Request { id, group, epoch, durability, operation, urgency: Urgency::Normal, buffer: None };
         self.waiting.push_front(Waiting { request, token: None, after: Seq(0) });
         context.shared.deferred.insert(self.id);
     }
@@ -485,7 +486,7 @@ impl Primary {
             epoch: self.epoch,
             durability,
             operation,
-            is_urgent: false,
+            urgency: Urgency::Normal,
             buffer: None,
         };
         self.waiting.push_front(Waiting { request, token: Some(token), after: Seq(0) });

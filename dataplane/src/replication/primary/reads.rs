@@ -18,7 +18,7 @@ use xsan_protocol::wire::replication::PushMeta;
 use super::Primary;
 use super::requests::{PartialWriteLock, Waiting};
 use crate::disk::buffers::BufferMut;
-use crate::replication::action::{GroupOperation, Reply, Request, RequestId};
+use crate::replication::action::{GroupOperation, Reply, Request, RequestId, Urgency};
 use crate::replication::context::{Context, PartialWrite, ReadJob, ReadPurpose};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
@@ -153,8 +153,15 @@ impl Primary {
         // Requests that waited for this write must stay behind it.
         let operation = GroupOperation::Write { key, pages, data, fua };
         let (group, epoch) = (self.id, self.epoch);
-        let request =
-            Request { id: request, group, epoch, durability, operation, is_urgent: false, buffer: None };
+        let request = Request {
+            id: request,
+            group,
+            epoch,
+            durability,
+            operation,
+            urgency: Urgency::Normal,
+            buffer: None,
+        };
         self.waiting.push_front(Waiting { request, token: Some(token), after: Seq(0) });
         context.shared.deferred.insert(self.id);
     }
@@ -185,7 +192,9 @@ impl Primary {
                 context.sample(Stage::Read, started_ns);
                 let took_ns = context.now_ns.saturating_sub(started_ns);
                 let operation = ClientOperation::Read { pages: pages.count };
-                context.shared.pace.on_operation(context.now_ns, operation, took_ns);
+                if !context.shared.background.has(request) {
+                    context.shared.pace.on_operation(context.now_ns, operation, took_ns);
+                }
                 let data = PageData { bytes: read.buffer.freeze(), checksums: read.checksums };
                 answer_read(context, request, Reply::Data(Some(data)), started_ns);
             }

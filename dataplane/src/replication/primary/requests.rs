@@ -19,7 +19,7 @@ use xsan_protocol::wire::header::Opcode;
 use super::flush_queue::FlushWait;
 use super::reads::answer_read;
 use super::{Done, Primary};
-use crate::replication::action::{GroupOperation, Origin, Reply, Request, RequestId};
+use crate::replication::action::{GroupOperation, Origin, Reply, Request, RequestId, Urgency};
 use crate::replication::context::{Context, PartialWrite};
 use crate::replication::frames;
 use crate::replication::pace::ClientOperation;
@@ -183,7 +183,7 @@ impl Primary {
         {
             self.grant_reads(context);
         }
-        if request.is_urgent {
+        if request.urgency == Urgency::Urgent {
             context.shared.pace.on_urgent(context.now_ns);
         }
         let waiting = Waiting { request, token, after: Seq(0) };

@@ -31,7 +31,7 @@ use super::pool;
 use crate::net::frame::Frame;
 use crate::replication::{
     Action, Change, GroupOperation, Origin, RecoveredGroup, Replication, Reply, Request, RequestId,
-    ScrubOrder, is_content,
+    ScrubOrder, Urgency, is_content,
 };
 use crate::store::{PageData, ReadError, Record, StoreError, StoreEvent};
 use crate::testing::{History, Random, Sector, Span, fill, value_of};
@@ -437,7 +437,8 @@ impl Cluster {
         };
         self.outstanding.insert(number, Outstanding { node, start: self.step, group, key, sectors, is_read });
         let id = RequestId { origin: Origin::Shard(ShardIndex(0)), number };
-        let request = Request { id, group, epoch, durability, operation, is_urgent: false, buffer: None };
+        let request =
+            Request { id, group, epoch, durability, operation, urgency: Urgency::Normal, buffer: None };
         self.call(node, |replication, store, now_ns, out| {
             replication.on_request(request, store, now_ns, out)
         });

@@ -19,7 +19,7 @@ use crate::io::DiskAction;
 use crate::net::frame::Meta;
 use crate::replication::reclaim::Worth;
 use crate::replication::{
-    Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, frames,
+    Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, Urgency, frames,
 };
 use crate::store::tests::rig::data;
 use crate::store::{FormatParameters, Options, PageData, Store};
@@ -167,7 +167,7 @@ impl Shard {
             epoch: Epoch(self.version as u32),
             durability: Durability::OnFlush,
             operation,
-            is_urgent: false,
+            urgency: Urgency::Normal,
             buffer,
         };
         let mut out = Vec::new();

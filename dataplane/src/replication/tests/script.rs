@@ -25,7 +25,7 @@ use super::pool;
 use crate::net::frame::Frame;
 use crate::replication::primary::Learner;
 use crate::replication::{
-    Action, GroupOperation, Origin, Replication, Reply, Request, RequestId, ScrubOrder,
+    Action, GroupOperation, Origin, Replication, Reply, Request, RequestId, ScrubOrder, Urgency,
 };
 use crate::store::{Record, StoreError, StoreEvent, Withdrawn};
 
@@ -380,8 +380,15 @@ impl Script {
         };
         let epoch = words.number("epoch").map_or(self.epoch, |epoch| Epoch(epoch as u32));
         let durability = if words.has("every") { Durability::EveryWrite } else { Durability::OnFlush };
-        let request =
-            Request { id, group: group_id(), epoch, durability, operation, is_urgent: false, buffer: None };
+        let request = Request {
+            id,
+            group: group_id(),
+            epoch,
+            durability,
+            operation,
+            urgency: Urgency::Normal,
+            buffer: None,
+        };
         self.call(|replication, store, now_ns, out| replication.on_request(request, store, now_ns, out));
     }
 

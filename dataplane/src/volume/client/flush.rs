@@ -9,7 +9,7 @@ use xsan_protocol::map::{ClusterMap, Durability, Pool};
 
 use super::{BACKOFF, Context, VolumeClient};
 use crate::disk::runtime::spawn;
-use crate::replication::GroupOperation;
+use crate::replication::{GroupOperation, Urgency};
 use crate::volume::dirty::{knows_pools, sole_writer_since};
 use crate::volume::ledger::Connection;
 use crate::volume::pending::{Answer, Destination};
@@ -183,7 +183,10 @@ impl VolumeClient {
             .into_iter()
             .filter(mine)
             .filter_map(|group| {
-                Some((group, self.start(group, (Durability::OnFlush, false), GroupOperation::Flush)?))
+                Some((
+                    group,
+                    self.start(group, (Durability::OnFlush, Urgency::Normal), GroupOperation::Flush)?,
+                ))
             })
             .collect();
         let mut covered = flushed;

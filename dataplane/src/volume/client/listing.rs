@@ -15,7 +15,7 @@ use xsan_protocol::units::BLOCK_SIZE;
 
 use super::{BACKOFF, Context, PARTS_MAX, VolumeClient};
 use crate::disk::runtime::spawn;
-use crate::replication::{GroupOperation, LISTED_BLOCKS_MAX, Reply};
+use crate::replication::{GroupOperation, LISTED_BLOCKS_MAX, Reply, Urgency};
 use crate::volume::pending::Answer;
 use crate::volume::request::{BlockContent, BlockReply};
 use crate::volume::split::Address;
@@ -112,11 +112,14 @@ impl VolumeClient {
             if since.is_some_and(|since| map.volumes.of_lineage(key.lineage).all(|one| one.handle != since)) {
                 return Err(Code::NotFound);
             }
-            let outcome =
-                match self.start(group, (context.durability, false), GroupOperation::Blocks { key, since }) {
-                    Some((_, call)) => call.await,
-                    None => Err(Code::GroupInactive),
-                };
+            let outcome = match self.start(
+                group,
+                (context.durability, Urgency::Normal),
+                GroupOperation::Blocks { key, since },
+            ) {
+                Some((_, call)) => call.await,
+                None => Err(Code::GroupInactive),
+            };
             match outcome {
                 Ok(Answer::Reply(Reply::Blocks(list), _)) => return Ok(list),
                 Ok(_) => return Err(Code::FrameInvalid),

@@ -14,7 +14,7 @@ fn request(operation: GroupOperation) -> Request {
         epoch: Epoch(2),
         durability: Durability::EveryWrite,
         operation,
-        is_urgent: false,
+        urgency: Urgency::Normal,
         buffer: None,
     }
 }

@@ -55,6 +55,9 @@ fn a_schedule_makes_encrypted_points_and_reports_its_failures() {
 
     plain.run(&cluster, "schedule delete nightly");
     assert_refused(&format!("delete vm@{first} --yes"), Code::PointNeeded);
+    // Regression: a point whose last file was damaged could not be deleted, and so failed each `verify`.
+    fs::write(path.join(format!("vm/{second}.point")), "damaged").unwrap();
+    assert_refused(&format!("delete vm@{second} --yes"), Code::PointNeeded);
     plain.run(&cluster, &format!("delete vm@{second} --with-later --yes"));
     assert_eq!(keyed.verify(&cluster).last(), Some(&first));
 }

@@ -11,8 +11,8 @@ use xsan_protocol::error::Code;
 use super::{Deletions, Run, entry};
 use crate::backup::identity::SnapshotName;
 use crate::backup::point::{Catalog, Point, delete_versions, exists};
-use crate::backup::prune::{Surplus, surplus};
-use crate::backup::source;
+use crate::backup::prune::{Surplus, is_still_surplus, surplus};
+use crate::backup::{now_unix_ms, source};
 use crate::error::TransferError;
 use crate::job::unblocked;
 use crate::monitor::Notice;
@@ -120,12 +120,12 @@ impl Run<'_> {
                 plan.unfinished.remove(taken.point);
             }
         }
-        let (repository, identity, volume) =
-            (self.repository.clone(), self.identity.clone(), volume.to_owned());
+        let (repository, identity, volume, new) =
+            (self.repository.clone(), self.identity.clone(), volume.to_owned(), self.id.clone());
         unblocked(move || {
             let delete = || {
                 identity.check(&repository)?;
-                let catalog = Catalog::read(&repository, Some(&volume))?;
+                let mut catalog = Catalog::read(&repository, Some(&volume))?;
                 for id in plan.unfinished.intersection(&catalog.unfinished(&volume)).cloned() {
                     if exists(&repository, &volume, &id)? {
                         continue;
@@ -134,6 +134,11 @@ impl Run<'_> {
                     done.unfinished.insert(id);
                 }
                 for id in plan.surplus.points {
+                    catalog = catalog.read_again(&repository, &volume)?;
+                    if !is_still_surplus(&catalog, &volume, (&id, &new), now_unix_ms()) {
+                        plan.surplus.expired_before = None;
+                        continue;
+                    }
                     catalog.delete(&repository, &volume, &id)?;
                     done.surplus.points.push(id);
                 }

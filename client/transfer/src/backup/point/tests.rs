@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use xsan_client::{ChangesHead, ChangesWriter};
 
 use super::*;

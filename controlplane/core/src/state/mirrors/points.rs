@@ -306,6 +306,8 @@ impl ClusterState {
                 point.copies.push(self.copy_in(member, &content.name, mirror.number, touched));
                 // A bucket may have got its first objects just before the freeze took effect.
                 let store = self.store_of_member(member).filter(|_| !point.is_received);
+                item.has_locks |= store.is_some_and(|store| store.has_locks);
+                point.has_unsaved_locks |= point.is_diverged && item.has_locks;
                 for bucket in store.into_iter().flat_map(|store| self.catalog.buckets_in(store.id)) {
                     item.buckets.retain(|known| known.name != bucket.name);
                     item.buckets.push(bucket.clone());

@@ -32,7 +32,7 @@ impl ClusterState {
         for item in &point.content().items {
             let Some(copy) = point.copy_of(item.member) else { continue };
             let made = match item.kind().store_kind() {
-                Some(kind) => self.copy_store(edit, kind, item, copy)?,
+                Some(kind) => self.copy_store(edit, kind, item, copy, ENDING)?,
                 None => self.copy_volume(edit, item, copy, &mut volumes)?,
             };
             // Files go before the parents of their pools.
@@ -77,18 +77,19 @@ impl ClusterState {
     }
 
     /// Returns the data volume of the new store.
-    fn copy_store(
+    pub(super) fn copy_store(
         &mut self,
         edit: &mut Edit,
         kind: StoreKind,
         item: &PointItem,
         copy: &MemberCopy,
+        ending: &str,
     ) -> Result<VolumeId> {
         let origin =
             self.map.volumes[&VolumeId(copy.snapshots[0])].snapshot_of.and_then(|id| self.store_of(id));
         let origin = origin.expect("the member is a store").clone();
-        let name = with_ending(&origin.name, ENDING);
-        let renamed = |bucket: &Bucket| Bucket { name: with_ending(&bucket.name, ENDING), ..bucket.clone() };
+        let name = with_ending(&origin.name, ending);
+        let renamed = |bucket: &Bucket| Bucket { name: with_ending(&bucket.name, ending), ..bucket.clone() };
         let buckets = Vec::from_iter(item.buckets.iter().map(renamed));
         if self.catalog.store_named(kind, &name).is_some() {
             return Err(StateError::CatalogExists { what: kind.noun(), name });

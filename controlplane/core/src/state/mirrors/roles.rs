@@ -219,4 +219,19 @@ impl ClusterState {
         let content = Some(self.present_content(edit, DIVERGED_PREFIX));
         self.begin_point(edit, MirrorPoint { content, is_diverged: true, ..MirrorPoint::default() })
     }
+
+    /// Keeps each diverged object store with locks as a store of its own, whose service enforces them.
+    /// Otherwise a forced failover, a rejoin and the deletion of its point would remove locked versions.
+    pub(super) fn save_diverged_locks(&mut self, edit: &mut Edit) -> Result {
+        while let Some(point) = edit.mirror.points.iter_mut().find(|point| point.has_unsaved_locks) {
+            point.has_unsaved_locks = false;
+            let (ending, point) = (format!("-{DIVERGED_PREFIX}{:04x}", point.id() as u16), point.clone());
+            for item in point.content().items.iter().filter(|item| item.has_locks) {
+                if let Some((kind, copy)) = item.kind().store_kind().zip(point.copy_of(item.member)) {
+                    self.copy_store(edit, kind, item, copy, &ending)?;
+                }
+            }
+        }
+        Ok(())
+    }
 }

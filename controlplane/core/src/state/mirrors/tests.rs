@@ -248,3 +248,27 @@ fn a_new_primary_keeps_the_points_that_it_has_received() {
     (0..2).for_each(|_| pair.settle());
     assert_eq!(pair.ages(1), [0]);
 }
+
+/// Regression: a forced failover, a rejoin and `forget` removed versions in compliance mode.
+#[test]
+fn a_rejoin_keeps_a_store_with_locks_at_either_site() {
+    let mut pair = Pair::new();
+    let store = pair.sites[0].catalog().bucket("photos").expect("it exists").store;
+    assert_eq!(pair.apply(0, &Command::MarkLocks(xsan_protocol::proto::MarkLocksRequest { store })), None);
+    pair.settle();
+    for (old, new) in [(0, 1), (1, 0)] {
+        let point = pair.mirror(new).history().next_back().expect("one has arrived").id();
+        assert_eq!(
+            pair.step(new, Step::ForcePromotion(ForcePromotion { point, ..Default::default() })),
+            None
+        );
+        pair.settle();
+        assert_eq!(pair.step(old, Step::Rejoin(true)), None);
+        pair.settle();
+        let id = pair.mirror(old).points.iter().find(|point| point.is_diverged).expect("it is kept").id();
+        assert_eq!(pair.step(old, Step::Forget(id)), None);
+        let catalog = pair.sites[old].catalog();
+        let kept = catalog.bucket(&format!("photos-diverged-{:04x}", id as u16)).expect("it has a copy");
+        assert!(catalog.store(kept.store).is_some_and(|store| store.has_locks && !store.is_standby));
+    }
+}

@@ -289,6 +289,7 @@ impl ClusterState {
             base: base.map(|base| base.name.clone()).unwrap_or_default(),
             size_bytes: new.size_bytes,
             bytes_per_second: mirror.settings().bytes_per_second,
+            is_awaited: mirror.role() == MirrorRole::Demoted,
         })
     }
 }

@@ -203,6 +203,7 @@ fn commands_and_replies_survive_their_encoding() {
         sample::add_bucket("photos", "gold", "cold"),
         sample::add_file_system("home", "gold"),
         Command::RemoveBucket(proto::RemoveBucketRequest { bucket: 7, store: 0 }),
+        Command::MarkLocks(proto::MarkLocksRequest { store: 7 }),
         Command::RemoveObjectStore(RemoveObjectStore { store: 8 }),
         Command::AddKey(proto::AccessKey {
             name: "backup".into(),
