@@ -24,6 +24,7 @@ enum Case {
     Many,
     Maximum,
     Minimum,
+    Tenants,
     Snapshots,
     Pauses,
     Ext4,
@@ -42,7 +43,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
+        default_value = "many,maximum,minimum,tenants,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -63,6 +64,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
         Case::Maximum => limits::maximum(&nodes::start("8GiB")?),
         Case::Minimum => limits::minimum(&mut nodes::start("8GiB")?),
+        Case::Tenants => limits::tenants(&nodes::start("2GiB")?),
         Case::Snapshots => costs::snapshots(),
         Case::Pauses => taking::pauses(&nodes::start("2GiB")?),
         Case::Scrapes => scrapes::run(&nodes::start("2GiB")?),

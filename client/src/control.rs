@@ -8,11 +8,21 @@
 //! - A client with several addresses sends a change only to a node that has just answered.
 //! - No call takes longer than `Options::deadline`.
 
+/// Makes the call of the API with this name.
+macro_rules! call {
+    ($client:expr, $effect:ident, $name:ident, $request:expr) => {
+        $client.call(Effect::$effect, $request, |channel, request| async move {
+            cluster(channel).$name(request).await
+        })
+    };
+}
+
 mod buckets;
 mod hosts;
 mod mirrors;
 mod nodes;
 mod nvme;
+mod quotas;
 mod security;
 mod stores;
 mod tasks;

@@ -27,6 +27,7 @@ pub mod node;
 pub mod nvme;
 pub mod object;
 pub mod policy;
+pub mod quota;
 pub mod scrub;
 pub mod security;
 pub mod service;

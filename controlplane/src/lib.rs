@@ -27,4 +27,5 @@ pub mod raft;
 pub mod recovery;
 pub mod scrub;
 pub mod security;
+pub mod smart;
 pub mod web;

@@ -91,6 +91,7 @@ pub struct Settings {
     pub failure_domain: String,
     pub data_dir: PathBuf,
     pub log_file: Option<PathBuf>,
+    pub smart_command: Option<String>,
     /// Where tools of this host find the API without an address.
     pub local_api: Option<PathBuf>,
     pub web: Web,
@@ -120,6 +121,7 @@ impl Settings {
             failure_domain: cluster.failure_domain,
             data_dir: cluster.data_dir,
             log_file: config.logging.file,
+            smart_command: config.storage.smart_command,
             local_api: Some(xsan_nodekit::sockets::local_api()),
             web: config.web,
             founding_of_stores,
@@ -338,9 +340,11 @@ impl ControlNode {
             security: Security::new(guard, settings.data_dir.clone(), handle.clone(), channels.clone()),
             meta: Default::default(),
             usage: Default::default(),
+            quotas: Default::default(),
             progress: Default::default(),
             history: Default::default(),
             problems: Default::default(),
+            smart: Default::default(),
             asked_peers: Default::default(),
             last_backup: LastBackup::load(&settings.control_dir()),
             page: Default::default(),
@@ -590,10 +594,14 @@ fn spawn_tasks(
     tasks.spawn(context.security.clone().keep());
     tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(confirm_roster(context.clone()));
+    if let Some(command) = settings.smart_command.clone() {
+        tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link)));
+    }
     tasks.spawn(Progress::watch(context.clone()));
     tasks.spawn(History::keep(context.clone()));
     tasks.spawn(schedule::run(context.clone()));
     tasks.spawn(mirrors::run(context.clone()));
+    tasks.spawn(crate::api::quotas::run(context.clone()));
     tasks.spawn(web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());

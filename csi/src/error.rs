@@ -93,7 +93,7 @@ fn of_cluster(code: Code, is_uncertain: bool) -> Grpc {
         Code::InvalidArgument | Code::NotFound | Code::DataShared => Grpc::InvalidArgument,
         Code::VolumeNotFound | Code::FileSystemNotFound => Grpc::NotFound,
         Code::AlreadyExists | Code::VolumeExists => Grpc::AlreadyExists,
-        Code::ClusterFull | Code::StorageFull | Code::PoolFull => Grpc::ResourceExhausted,
+        Code::ClusterFull | Code::TenantFull | Code::StorageFull | Code::PoolFull => Grpc::ResourceExhausted,
         Code::TooFewNodes | Code::MinimumTooHigh | Code::MoveTooLarge => Grpc::ResourceExhausted,
         Code::CredentialsNeeded => Grpc::Unauthenticated,
         Code::Denied => Grpc::PermissionDenied,

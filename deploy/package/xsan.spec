@@ -10,6 +10,7 @@ AutoReqProv: no
 Requires: glibc >= @GLIBC@, libgcc_s.so.1()(64bit), libhwloc.so.15()(64bit), util-linux
 Requires(post): coreutils, shadow-utils
 Requires(preun): coreutils, findutils, gawk, sed
+Recommends: smartmontools
 Suggests: libvirt-daemon-kvm
 
 %global __os_install_post %{nil}

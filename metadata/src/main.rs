@@ -12,6 +12,7 @@ mod host;
 mod notifier;
 mod points;
 mod problems;
+mod quotas;
 mod runner;
 mod stats;
 mod volume;
@@ -122,6 +123,7 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
     };
     tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)));
     tokio::spawn(parts.serve_s3());
+    tokio::spawn(quotas::count_buckets(gateway.clone(), node));
     tokio::spawn(host.follow_catalog(gateway.clone()));
     let reports = tokio::spawn(keep_reporting(link.clone(), process.subscribe(), problems));
     tokio::select! {

@@ -61,8 +61,16 @@ impl Reading {
             .map_err(failed)
     }
 
-    async fn send(&mut self, request: ReadPointRequest, pieces: &Pieces) -> Result<(), Status> {
-        let LocatePointReply { snapshot, base, .. } = self.located.clone();
+    async fn send(&mut self, mut request: ReadPointRequest, pieces: &Pieces) -> Result<(), Status> {
+        while let Some(offset) = self.send_from(request, pieces).await? {
+            request.offset = offset;
+        }
+        Ok(())
+    }
+
+    /// Returns the offset of the rest if a failover has begun, which needs the snapshots opened again.
+    async fn send_from(&mut self, request: ReadPointRequest, pieces: &Pieces) -> Result<Option<u64>, Status> {
+        let LocatePointReply { snapshot, base, is_awaited, .. } = self.located.clone();
         // The open of the base waits until the data process knows both snapshots.
         let since = Some(base.as_str()).filter(|base| !base.is_empty());
         let base = match since {
@@ -75,7 +83,10 @@ impl Reading {
             false => Sender::changes(&new, base.as_ref(), request.offset),
         };
         let (mut located_at, mut free_at) = (None::<Instant>, Instant::now());
-        while let Some(piece) = sender.next().await.map_err(failed)? {
+        let mut rest = None;
+        while rest.is_none()
+            && let Some(piece) = sender.next().await.map_err(failed)?
+        {
             if piece.end == self.located.size_bytes
                 || located_at.is_none_or(|at| at.elapsed() >= LOCATE_INTERVAL)
             {
@@ -87,15 +98,21 @@ impl Reading {
                 free_at = start + Duration::from_secs_f64(piece.encoded_len() as f64 / rate as f64);
                 sleep_until(free_at).await;
             }
+            let end = piece.end;
             if pieces.send(Ok(piece)).await.is_err() {
                 break;
+            } else if self.located.is_awaited != is_awaited
+                && !request.only_digest
+                && end < self.located.size_bytes
+            {
+                rest = Some(end);
             }
         }
         drop(sender);
         for snapshot in base.into_iter().chain([new]) {
             snapshot.close().await;
         }
-        Ok(())
+        Ok(rest)
     }
 }
 

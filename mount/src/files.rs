@@ -356,8 +356,8 @@ async fn serve(
                 continue;
             }
             refusal = mounted.files.stay(), if is_attached && !is_lost => {
-                is_lost = refusal.reason() == Code::StoreDataLost;
-                let code = if is_lost { Code::StoreDataLost } else { Code::FileSystemNotFound }.number();
+                is_lost = matches!(refusal.reason(), Code::StoreDataLost | Code::Standby);
+                let code = if is_lost { refusal.reason() } else { Code::FileSystemNotFound }.number();
                 tracing::error!(code, "{} cannot be used any more: {refusal}", mounted.files.record.describe());
                 // Without the mount, programs would write to the directory below it.
                 if is_lost {

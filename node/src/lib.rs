@@ -55,6 +55,12 @@ const READY_WAIT: Duration = Duration::from_secs(120);
 pub fn main(args: &Args) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
+        Ok(runtime) if std::process::id() == 1 => {
+            match runtime.block_on(xsan_nodekit::init::run_again_and_reap()) {
+                Ok(code) => return ExitCode::from(code),
+                Err(error) => Err(NodeError::System(error)),
+            }
+        }
         Ok(runtime) => runtime.block_on(run(args)),
         Err(error) => Err(NodeError::System(error)),
     };

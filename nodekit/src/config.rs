@@ -125,6 +125,8 @@ pub struct Storage {
     pub key_fingerprint: Option<String>,
     /// Whether free capacity is discarded on SSDs.
     pub discard: bool,
+    /// The shell command that takes the arguments of smartctl. `None`: disks are not asked.
+    pub smart_command: Option<String>,
     /// Data is compressed when it was not written for this long.
     pub compress_after: Duration,
 }
@@ -280,6 +282,7 @@ impl Default for NodeConfig {
                 key_command: None,
                 key_fingerprint: None,
                 discard: true,
+                smart_command: Some("smartctl".to_owned()),
                 compress_after: Duration::from_secs(600),
             },
             network: Network {

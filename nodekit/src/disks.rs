@@ -21,6 +21,18 @@ pub fn describe(path: &Path) -> io::Result<(PathBuf, Media)> {
     Ok((path, if rotational.is_ok_and(|text| text.trim() == "1") { Media::Hdd } else { Media::Ssd }))
 }
 
+/// The whole disk below a device or a file. `None`: it lies on several disks, or on none.
+pub fn disk_below(path: &Path) -> Option<PathBuf> {
+    let found = fs::metadata(path).ok()?;
+    let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
+    let directory = fs::canonicalize(host::disk_directory(number)).ok()?;
+    match &Vec::from_iter(fs::read_dir(directory.join("slaves")).into_iter().flatten().flatten())[..] {
+        [] => Some(Path::new("/dev").join(directory.file_name()?)),
+        [only] => disk_below(&Path::new("/dev").join(only.file_name())),
+        _ => None,
+    }
+}
+
 /// The best name that udev has in `links` for the block device at `path`, or else `path`.
 ///
 /// A name such as `/dev/sdb` depends on the order in which the kernel finds the disks.

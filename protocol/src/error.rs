@@ -243,6 +243,7 @@ errors! {
     394 Mirrored            Never   "a mirror needs it" "take a member out with xsan-cli mirror remove, or delete a point with xsan-cli mirror forget";
     395 MirrorRefused       Never   "the state of the mirror does not allow it" "follow the message; xsan-cli mirror status shows the state of both sites";
     396 PeerAwaited         Backoff "the cluster has just started, and asks the peer whether it has taken over the mirror" "try again; the wait ends with the peer's answer, or after a minute";
+    397 TenantFull          Never   "the quota of its prefix is used up" "xsan-cli quota list shows the use; delete or trim data, or let an operator raise the quota with xsan-cli quota set";
 }
 
 impl Code {

@@ -114,6 +114,10 @@ impl FeatureLevel {
     pub const NVME: Self = Self::GUARDS;
     /// The cluster has peers, mirrors and schedules of backups.
     pub const MIRRORS: Self = Self::GUARDS;
+    /// Prefixes of names have quotas.
+    pub const QUOTAS: Self = Self::GUARDS;
+    /// One request adds a device and removes another.
+    pub const REPLACEMENTS: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

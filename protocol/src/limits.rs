@@ -94,6 +94,8 @@ pub const NVME_CONTROLLERS_MAX: usize = 8;
 pub const NVME_NETWORKS_MAX: usize = 16;
 pub const PEERS_MAX: usize = 16;
 pub const MIRRORS_MAX: usize = 256;
+/// Most quotas of tenants.
+pub const QUOTAS_MAX: usize = 1024;
 /// The volumes, file systems and object stores of one mirror.
 pub const MIRROR_MEMBERS_MAX: usize = 1024;
 pub const MIRROR_GUESTS_MAX: usize = 64;

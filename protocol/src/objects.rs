@@ -202,6 +202,12 @@ impl Conflicts {
 }
 
 impl Catalog {
+    /// The buckets whose names begin with this text.
+    pub fn buckets_with_prefix(&self, prefix: &str) -> &[Bucket] {
+        let later = &self.buckets[self.buckets.partition_point(|bucket| bucket.name.as_str() < prefix)..];
+        &later[..later.partition_point(|bucket| bucket.name.starts_with(prefix))]
+    }
+
     /// Finds a bucket by its name.
     pub fn bucket(&self, name: &str) -> Option<&Bucket> {
         let index = self.buckets.binary_search_by(|bucket| bucket.name.as_str().cmp(name));

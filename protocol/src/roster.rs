@@ -57,6 +57,11 @@ impl Rights {
     }
 }
 
+/// Whether two different prefixes of tenants cover some of the same names, as `red` and `red-` do.
+pub fn prefixes_overlap(one: &str, other: &str) -> bool {
+    one != other && !one.is_empty() && !other.is_empty() && (one.starts_with(other) || other.starts_with(one))
+}
+
 impl Roster {
     /// Whether callers must authenticate.
     pub fn is_secure(&self) -> bool {

@@ -48,7 +48,7 @@ const fn grpc_code(code: Code) -> tonic::Code {
         Code::Denied | Code::FileDenied => tonic::Code::PermissionDenied,
         Code::Unsupported => tonic::Code::Unimplemented,
         Code::OutOfRange => tonic::Code::OutOfRange,
-        Code::StorageFull | Code::ClusterFull => tonic::Code::ResourceExhausted,
+        Code::StorageFull | Code::ClusterFull | Code::TenantFull => tonic::Code::ResourceExhausted,
         Code::Internal => tonic::Code::Internal,
         _ => tonic::Code::FailedPrecondition,
     }

@@ -14,6 +14,7 @@ impl TaskKind {
             Self::Move => "move",
             Self::Erase => "erase",
             Self::Removal => "removal",
+            Self::Drain => "drain",
         }
     }
 
@@ -25,7 +26,8 @@ impl TaskKind {
     /// Splits an id into its kind and its number.
     pub fn parse(id: &str) -> Option<(Self, u64)> {
         let (name, number) = id.split_once('-')?;
-        let kinds = [Self::Export, Self::Import, Self::Restore, Self::Move, Self::Erase, Self::Removal];
+        let kinds =
+            [Self::Export, Self::Import, Self::Restore, Self::Move, Self::Erase, Self::Removal, Self::Drain];
         Some((kinds.into_iter().find(|kind| kind.name() == name)?, number.parse().ok()?))
     }
 }

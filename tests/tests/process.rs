@@ -60,6 +60,8 @@ mod faults;
 mod file_commands;
 #[path = "process/files.rs"]
 mod files;
+#[path = "process/first_process.rs"]
+mod first_process;
 #[path = "process/gateways.rs"]
 mod gateways;
 #[path = "process/group_counts.rs"]
@@ -122,6 +124,8 @@ mod power;
 mod proxmox;
 #[path = "process/quick_start.rs"]
 mod quick_start;
+#[path = "process/quotas.rs"]
+mod quotas;
 #[path = "process/recovery.rs"]
 mod recovery;
 #[path = "process/releases.rs"]

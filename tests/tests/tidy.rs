@@ -99,7 +99,7 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["link"],
     &["heartbeat"],
     &["security"],
-    &["scrub"],
+    &["scrub", "smart"],
     &["guests"],
     &["event_file"],
     &["controller"],

@@ -61,7 +61,10 @@ impl Peer {
             |who, rights| Caller { who, from: from.clone(), rights, user: None, node: None, peer: None };
         let unknown =
             |who| known(who, Rights::of(if roster.is_secure() { Role::Stranger } else { Role::Node }));
-        let unknown_key = |key: &str| unknown(format!("key {key:.FINGERPRINT_SHOWN$}"));
+        let unknown_key = |key: &str| match roster.former_users.iter().find(|former| former.key == key) {
+            Some(former) => unknown(format!("deleted user {}", former.name)),
+            None => unknown(format!("key {key:.FINGERPRINT_SHOWN$}")),
+        };
         match &self.proof {
             Proof::Key(key) => match (roster.node_with(key), roster.user_with(key)) {
                 (Some(node), _) => Caller {

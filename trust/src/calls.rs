@@ -60,7 +60,7 @@ rules! {
         Peer changes: DemoteMirror;
         User other: ClusterStatus GetMap ListVolumes GetVolume ListPolicies ListSnapshots ListTasks ListBuckets
             ListObjectStores ListFileSnapshots ListGateways ListKeys PerfStats ListEvents ListUsers ListMissing
-            MeasureStore ListNvmeHosts;
+            MeasureStore ListNvmeHosts ListTenantQuotas;
         User changes: CertifyUser;
         Viewer other: GetNode PlanPolicyChange PlanJoin LocateBlock ListPool ListGuests ScrubStatus Health GetHistory
             PlanStop CheckNetwork ListPeers ListMirrors ListBackupSchedules;
@@ -78,7 +78,8 @@ rules! {
             SetMaintenance SetVoting BackUpState RemoveNode ChangeSettings FinishUpgrade StartScrub StopScrub
             SecureCluster RotateAuthority CreateToken ApproveNode CreateUser DeleteUser ChangeDevice
             SetWebhook DeleteWebhook CreatePeerToken AddPeer ChangePeer DeletePeer CreateMirror ChangeMirror
-            PromoteMirror RejoinMirror DeleteMirror SetBackupSchedule RunBackupSchedule DeleteBackupSchedule;
+            PromoteMirror RejoinMirror DeleteMirror SetBackupSchedule RunBackupSchedule DeleteBackupSchedule
+            SetTenantQuota DeleteTenantQuota;
     }
     Raft {
         Anyone changes: Join;
@@ -86,7 +87,7 @@ rules! {
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
             LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin
-            LocalCheckNetwork;
+            LocalCheckNetwork LocalQuotas;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {

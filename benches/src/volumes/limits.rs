@@ -43,6 +43,23 @@ pub fn maximum(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+pub fn tenants(cluster: &Cluster) -> Result<()> {
+    println!("\nwrites/s of a tenant with a volume on each node, and of another volume beside it");
+    for name in ["web-0", "web-1", "web-2", "other"] {
+        cluster.create_volume(name, "256MiB", 3)?;
+        cluster.fill(0, name, BYTES as usize, 1)?;
+    }
+    let cases = [("the tenant is idle", 0, "500"), ("--iops-max 500", 3, "500"), ("no limit", 3, "off")];
+    let measured = in_turns(5, &cases, |&(_, busy, limit)| {
+        cluster.cli_json(&["quota", "set", "web-", "--iops-max", limit])?;
+        let other = start(cluster, 0, "other", 32, RUNTIME)?;
+        let loads = (0..busy).map(|node| start(cluster, node, &format!("web-{node}"), 32, RUNTIME));
+        Ok([loads.collect::<Result<Vec<_>>>()?.into_iter().map(rate).sum::<Result<f64>>()?, rate(other)?])
+    })?;
+    Figure::print(cases.map(|(name, ..)| name), &measured);
+    Ok(())
+}
+
 pub fn minimum(cluster: &mut Cluster) -> Result<()> {
     println!("\nwrites/s at depth 1 beside a rebuild, and MB/s of the rebuild");
     cluster.create_volume("promised", "256MiB", 3)?;

@@ -11,15 +11,6 @@ use crate::error::ClientError;
 /// A node waits for the peer, which waits for its own leader.
 const PEER_CALL_WAIT: Duration = Duration::from_secs(50);
 
-/// Makes the call of the API with this name.
-macro_rules! call {
-    ($client:expr, $effect:ident, $name:ident, $request:expr) => {
-        $client.call(Effect::$effect, $request, |channel, request| async move {
-            cluster(channel).$name(request).await
-        })
-    };
-}
-
 impl ControlClient {
     /// Makes a token with which one other cluster becomes a peer. `name` is its name here; empty: it chooses one.
     pub async fn create_peer_token(&self, name: &str) -> Result<proto::CreatePeerTokenReply, ClientError> {

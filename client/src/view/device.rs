@@ -1,7 +1,7 @@
 //! JSON views of devices, and of the nodes that discovery finds.
 
 use serde::Serialize;
-use xsan_protocol::proto::{Beacon, CacheStatus, NodeStatus};
+use xsan_protocol::proto::{Beacon, CacheStatus, DiskReport, NodeStatus};
 
 use super::node::StoreView;
 
@@ -11,6 +11,41 @@ pub struct DeviceView<'a> {
     pub node: &'a str,
     #[serde(flatten)]
     pub role: RoleView<'a>,
+    /// `None`: the node has not asked the disk.
+    pub disk: Option<DiskView<'a>>,
+}
+
+/// The report of a disk about itself. A value of `None` is unknown.
+#[derive(Clone, Debug, Serialize)]
+pub struct DiskView<'a> {
+    pub model: Option<&'a str>,
+    pub serial: Option<&'a str>,
+    /// Of its rated endurance. It may exceed 100.
+    pub wear_percent: Option<u32>,
+    pub celsius: Option<u32>,
+    pub media_errors: Option<u64>,
+    /// Its signs of a coming failure.
+    pub warnings: &'a [String],
+    pub is_too_hot: bool,
+    /// Why the last attempt to ask it has failed.
+    pub problem: Option<&'a str>,
+}
+
+impl<'a> DiskView<'a> {
+    /// Creates the view.
+    pub fn of(report: &'a DiskReport) -> Self {
+        let known = |text: &'a str| Some(text).filter(|text| !text.is_empty());
+        Self {
+            model: known(&report.model),
+            serial: known(&report.serial),
+            wear_percent: report.wear_percent,
+            celsius: report.celsius,
+            media_errors: report.media_errors,
+            warnings: &report.warnings,
+            is_too_hot: report.is_too_hot,
+            problem: known(&report.problem),
+        }
+    }
 }
 
 /// The fields of a device that depend on its role.
@@ -50,7 +85,18 @@ impl<'a> DeviceView<'a> {
             read_cache_bytes: cache.read_cache_bytes,
             problem: Some(&*cache.problem).filter(|problem| !problem.is_empty()),
         };
-        stores.chain(status.caches.iter().map(cache)).map(move |role| Self { node, role })
+        let devices = status
+            .stores
+            .iter()
+            .map(|store| &store.device)
+            .chain(status.caches.iter().map(|cache| &cache.device));
+        let disks =
+            devices.map(|device| status.disks.iter().find(|disk| disk.device == *device).map(DiskView::of));
+        stores.chain(status.caches.iter().map(cache)).zip(disks).map(move |(role, disk)| Self {
+            node,
+            role,
+            disk,
+        })
     }
 }
 

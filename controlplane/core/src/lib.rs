@@ -6,6 +6,7 @@ pub mod leader;
 pub mod lease;
 pub mod links;
 pub mod placement;
+pub mod quotas;
 pub mod sample;
 pub mod schedule;
 pub mod state;

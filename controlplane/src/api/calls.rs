@@ -12,8 +12,8 @@ use super::client_addresses::for_caller;
 use super::error::ApiError;
 use super::{
     access, backup, backup_schedules, buckets, cluster, devices, file_snapshots, guests, joins, locks,
-    losses, mirrors, network, nodes, nvme, peers, policy, pools, scrub, security, snapshot, stores, tasks,
-    upgrade, users, vhost, volumes,
+    losses, mirrors, network, nodes, nvme, peers, policy, pools, quotas, scrub, security, snapshot, stores,
+    tasks, upgrade, users, vhost, volumes,
 };
 use crate::observe::survey::Survey;
 use crate::observe::{Context, fan_out, history, status};
@@ -186,6 +186,12 @@ calls! {
         => |node, _| buckets::list_webhooks(node).await;
     delete_webhook(DeleteWebhookRequest) -> ListWebhooksReply, needs BUCKET_RULES buckets::WEBHOOKS
         => |node, r| buckets::delete_webhook(node, r).await;
+    set_tenant_quota(SetTenantQuotaRequest) -> TenantQuotaStatus, needs QUOTAS quotas::WHAT
+        => |node, r| quotas::set(node, r).await;
+    list_tenant_quotas(ListTenantQuotasRequest) -> ListTenantQuotasReply
+        => |node, _| Ok(quotas::list(node).await);
+    delete_tenant_quota(DeleteTenantQuotaRequest) -> DeleteTenantQuotaReply, needs QUOTAS quotas::WHAT
+        => |node, r| quotas::delete(node, r).await;
     add_nvme_host(AddNvmeHostRequest) -> NvmeHostStatus, needs NVME nvme::WHAT
         => |node, r, by| nvme::add_host(node, by, r).await;
     get_nvme_host(GetNvmeHostRequest) -> NvmeHostStatus, needs NVME nvme::WHAT

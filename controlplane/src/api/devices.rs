@@ -1,4 +1,4 @@
-//! Answers requests to add, remove and rekey devices. The data process of the device's node carries them out.
+//! Answers requests to add, remove, replace and rekey devices. The data process of the device's node carries them out.
 
 use std::time::Duration;
 
@@ -6,10 +6,11 @@ use tokio::time::timeout;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::map::{Node, Store};
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{self, ChangeDeviceReply, ChangeDeviceRequest};
+use xsan_protocol::proto::{self, ChangeDeviceReply, ChangeDeviceRequest, RemoveDevice, ReplaceDevice};
 use xsan_trust::Admission;
 
 use super::error::ApiError;
@@ -17,6 +18,7 @@ use super::{Context, find_node};
 use crate::data_process::LinkError;
 use crate::observe::devices;
 use crate::observe::survey::Survey;
+use crate::observe::tasks::{drain_number, draining};
 use crate::raft::peer::{addressed_to, client};
 
 /// Longest wait for the data process. A format may write a whole journal, and the key command may take 20 s.
@@ -39,25 +41,31 @@ pub async fn change(
         && by.peer.address.is_none_or(|from| from.is_loopback() || from == node.address);
     let ask = async |change| at_node(context, &node, change, is_on_host).await;
     let (reply, is_leaving) = match change {
-        Change::Remove(remove) => {
-            let listed = ask(Change::Remove(proto::RemoveDevice { dry_run: true, ..remove.clone() })).await?;
+        Change::Remove(RemoveDevice { dry_run, .. }) | Change::Replace(ReplaceDevice { dry_run, .. }) => {
+            let listed = ask(trial_of(&context.handle.state(), change.clone())?).await?;
             let survey = Survey::current(context).await;
             let known = survey.state.map().nodes.get(&node.id);
-            let plan = known
-                .and_then(|known| Some(devices::removal(&survey, known, store_of(known, &listed.path)?)));
+            let plan = known.and_then(|known| {
+                Some(devices::removal(
+                    &survey,
+                    known,
+                    store_of(known, &listed.path)?,
+                    listed.successor.as_ref(),
+                ))
+            });
             if let Some(refusal) = known
                 .filter(|_| plan.is_none())
                 .and_then(|known| devices::refuse_unknown(&survey, known, &listed.path))
             {
                 return Err(ApiError::Refused(refusal));
             }
-            if remove.dry_run {
+            if dry_run {
                 return Ok(ChangeDeviceReply { plan, ..listed });
             }
             if let Some(detail) = plan.as_ref().and_then(|plan| plan.refusal.clone()) {
                 return Err(refusal(detail.code, detail.object, detail.message));
             }
-            (ChangeDeviceReply { plan, ..ask(Change::Remove(remove)).await? }, true)
+            (ChangeDeviceReply { plan, ..ask(change).await? }, true)
         }
         Change::Add(add) if !add.is_cache => (ask(Change::Add(add)).await?, false),
         other => return ask(other).await,
@@ -69,6 +77,36 @@ pub async fn change(
     // Without a quorum, the node keeps the change until it can register it.
     drop(timeout(MAP_WAIT, context.handle.watch_state().wait_for(|state| is_shown(state))).await);
     Ok(reply)
+}
+
+/// The dry run of a removal or a replacement.
+fn trial_of(state: &ClusterState, change: Change) -> Result<Change, ApiError> {
+    Ok(match change {
+        Change::Remove(remove) => Change::Remove(RemoveDevice { dry_run: true, ..remove }),
+        Change::Replace(replace) => {
+            super::upgrade::check_level(
+                state,
+                FeatureLevel::REPLACEMENTS,
+                "devices can be replaced in one step",
+            )?;
+            Change::Replace(ReplaceDevice { dry_run: true, ..replace })
+        }
+        _ => unreachable!("no other change has a dry run"),
+    })
+}
+
+/// Lets a leaving store stay. Returns whether it was still leaving.
+pub async fn cancel_drain(context: &Context, number: u64) -> Result<bool, ApiError> {
+    let state = context.handle.state();
+    let Some((node, store)) = draining(&state).find(|(_, store)| drain_number(store) == number) else {
+        return Ok(false);
+    };
+    super::upgrade::check_level(
+        &state,
+        FeatureLevel::REPLACEMENTS,
+        "a drain can be cancelled without device add",
+    )?;
+    at_node(context, node, Change::Keep(store.device.clone()), false).await.map(|_| true)
 }
 
 fn store_of<'a>(node: &'a Node, path: &str) -> Option<&'a Store> {
@@ -118,7 +156,7 @@ pub async fn local(
         refusal(code.number().into(), object.clone(), format!("{object}: {message}"))
     };
     // Anyone may call an open cluster, and could otherwise wipe disks and files that are not XSAN's.
-    if matches!(&change, Change::Add(add) if add.force_format)
+    if matches!(&change, Change::Add(add) | Change::Replace(ReplaceDevice { new: Some(add), .. }) if add.force_format)
         && !is_on_host
         && !context.security.trust.view().roster.is_secure()
     {

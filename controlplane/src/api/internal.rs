@@ -223,6 +223,17 @@ impl Raft for Internal {
         self.context.answer(async move { Ok(guests.answer_stays(request).await) }).await
     }
 
+    async fn local_quotas(
+        &self,
+        request: Request<proto::LocalQuotasRequest>,
+    ) -> Result<Response<proto::QuotaReports>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, grants) = (self.context.clone(), request.into_inner().grants);
+        self.context
+            .answer(async move { Ok(crate::observe::quotas::exchange_locally(&context, grants).await) })
+            .await
+    }
+
     async fn local_usage(
         &self,
         request: Request<proto::UsageRequest>,

@@ -61,6 +61,7 @@ impl Context {
             catalog: (state.catalog().version > known).then(|| state.catalog().clone()),
             feature_level: state.feature_level().number(),
             encrypted_stores: encrypted.map(|store| store.id).collect(),
+            quotas: self.quotas.grants(),
             is_out_of_service: !has_lease || state.is_in_maintenance(self.handle.node()),
         })
     }
@@ -74,9 +75,10 @@ impl Context {
 #[tonic::async_trait]
 impl MetaLink for Context {
     async fn watch_catalog(&self, request: Request<proto::WatchCatalogRequest>) -> Answer<WatchCatalogReply> {
-        let proto::WatchCatalogRequest { process, known, problems, plain_clients, waits } =
+        let proto::WatchCatalogRequest { process, known, problems, plain_clients, waits, quotas, reporter } =
             request.into_inner();
         self.meta.on_waits(waits);
+        self.quotas.on_report(reporter, quotas.unwrap_or_default());
         if let Some(process) = process {
             self.meta.on_report(process, problems, plain_clients);
         }

@@ -33,6 +33,7 @@ mod peers;
 mod placing;
 mod policy;
 mod pools;
+pub mod quotas;
 pub mod schedule;
 mod scrub;
 pub mod security;

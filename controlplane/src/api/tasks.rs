@@ -180,6 +180,10 @@ pub async fn cancel(
             )
             .await
         }
+        TaskKind::Drain if super::devices::cancel_drain(context, number).await? => {
+            Ok(proto::EndTaskReply::default())
+        }
+        TaskKind::Drain => return Err(ApiError::TaskNotFound { id }),
         TaskKind::Erase => return Err(ApiError::TaskNeeded { id }),
     };
     result

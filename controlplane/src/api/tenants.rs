@@ -112,7 +112,7 @@ macro_rules! requests {
 requests! {
     has_ids: false;
     GetAuthorityRequest ClusterStatusRequest GetMapRequest ListVolumesRequest ListPoliciesRequest ListTasksRequest
-    ListObjectStoresRequest ListGatewaysRequest ListKeysRequest ListEventsRequest ListUsersRequest CertifyUserRequest
+    ListObjectStoresRequest ListGatewaysRequest ListKeysRequest ListTenantQuotasRequest ListEventsRequest ListUsersRequest CertifyUserRequest
     PerfStatsRequest ListNvmeHostsRequest
         => |_, _| Ok(());
     AddNvmeHostRequest GetNvmeHostRequest DeleteNvmeHostRequest => |r, tenant| tenant.uses("NVMe host", &r.name);
@@ -161,7 +161,7 @@ requests! {
     CreatePeerTokenRequest AddPeerRequest ListPeersRequest ChangePeerRequest DeletePeerRequest PairRequest
     ReadMirrorsRequest DemoteMirrorRequest CreateMirrorRequest ListMirrorsRequest ChangeMirrorRequest
     PromoteMirrorRequest RejoinMirrorRequest DeleteMirrorRequest GetMirrorGuestRequest
-    SetBackupScheduleRequest ListBackupSchedulesRequest BackupScheduleName
+    SetBackupScheduleRequest ListBackupSchedulesRequest BackupScheduleName SetTenantQuotaRequest DeleteTenantQuotaRequest
     PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest ApplyPolicyChangeRequest
         => |_, _| Err("make this call".to_owned());
 }
@@ -239,6 +239,11 @@ replies! {
         r.hosts.retain(|one| one.host.as_ref().is_some_and(|host| tenant.owns(&host.name)));
         r.hosts.iter_mut().for_each(|host| host.filter(tenant));
     };
+    // A quota with a shorter prefix limits the tenant too, but its use is also that of others.
+    ListTenantQuotasReply => |r, tenant| r.quotas.retain_mut(|one| {
+        one.overlaps.retain(|other| tenant.owns(other));
+        one.quota.as_ref().is_some_and(|quota| tenant.owns(&quota.prefix))
+    });
     ListKeysReply => |r, tenant| r.keys.retain(|key| tenant.has_key(key));
     ListUsersReply => |r, tenant| r.users.retain(|user| tenant.caller.user.as_ref() == Some(&user.name));
     ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
@@ -253,7 +258,7 @@ replies! {
     EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply DeleteNvmeHostReply UnexportVolumeReply
         => |_, _| ();
     // No request of a tenant leads to these.
-    CheckNetworkReply ListWebhooksReply ListBackupSchedulesReply
+    CheckNetworkReply ListWebhooksReply ListBackupSchedulesReply TenantQuotaStatus DeleteTenantQuotaReply
     CreatePeerTokenReply PeerStatus ListPeersReply DeletePeerReply ReadMirrorsReply MirrorSummary MirrorStatus
     ListMirrorsReply PromoteMirrorReply RejoinMirrorReply DeleteMirrorReply GuestDefinition
     NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply

@@ -379,6 +379,7 @@ impl LinkServer {
                 Body::PerfStats(_)
                 | Body::FlushReply(_)
                 | Body::UsageReply(_)
+                | Body::QuotaReports(_)
                 | Body::DeviceChanged(_)
                 | Body::BlockReplica(_)
                 | Body::VhostSocketReply(_)

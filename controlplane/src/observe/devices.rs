@@ -1,11 +1,14 @@
-//! The removal of a device: its cost, and the reasons to refuse it.
+//! The removal of a device: its cost, and the reasons to refuse it. Also the disks that should be replaced.
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DataStarted, GroupChange};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::cold::Keeper;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::Check;
+use xsan_protocol::ids::{ShardIndex, StoreId};
 use xsan_protocol::map::{Group, Member, Node, Pool, Store};
+use xsan_protocol::placement::Replica;
 use xsan_protocol::proto;
 
 use super::forecast::{apply_settled, forecast};
@@ -13,8 +16,32 @@ use super::keepers::count_groups;
 use super::plans::{add_forecast, at_rate};
 use super::survey::Survey;
 
+/// The disks that announce their failure, or are too hot.
+pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
+    let mut found = Vec::new();
+    for node in survey.state.map().nodes.values() {
+        for disk in survey.answers.get(&node.id).into_iter().flat_map(|answer| &answer.status.disks) {
+            let object = || format!("device {} of node {}", disk.device, node.name);
+            let label = format!("{}, serial {}", disk.model, disk.serial);
+            if !disk.warnings.is_empty() {
+                found.push((Check::DiskFailing, object(), format!("{label}: {}", disk.warnings.join("; "))));
+            }
+            if disk.is_too_hot {
+                let now = disk.celsius.map(|celsius| format!(": {celsius} °C")).unwrap_or_default();
+                found.push((Check::DiskHot, object(), label + &now));
+            }
+        }
+    }
+    found
+}
+
 /// Plans the removal of a store of `node`. The plan has a refusal if replicas or fragments would stay on the store.
-pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
+pub fn removal(
+    survey: &Survey,
+    node: &Node,
+    store: &Store,
+    successor: Option<&proto::Store>,
+) -> proto::NodePlan {
     let groups = || survey.state.groups().map(|(_, group)| group);
     let is_here = |group: &&Group| group.members.iter().any(|member| member.store == store.id);
     let mut plan = proto::NodePlan {
@@ -28,6 +55,22 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
     };
     let mut process = node.data.clone().expect("the node has the store");
     process.stores.iter_mut().filter(|other| other.id == store.id).for_each(|other| other.leaving = true);
+    let mut joined = None;
+    if let Some(new) = successor.filter(|new| process.stores.iter().all(|known| known.id.0 != new.id)) {
+        let id = StoreId(!store.id.0);
+        joined = Some((Replica { node: node.id, store: id }, new.capacity_bytes));
+        process.stores.push(Store {
+            id,
+            capacity_bytes: new.capacity_bytes,
+            shard: ShardIndex(0),
+            device: new.device.clone(),
+            media: new.media.clone(),
+            encrypted: new.encrypted,
+            failed: false,
+            failed_before: false,
+            leaving: false,
+        });
+    }
     let mut state = (*survey.state).clone();
     state.apply(&Command::DataStarted(DataStarted {
         node: node.id.0,
@@ -35,7 +78,7 @@ pub fn removal(survey: &Survey, node: &Node, store: &Store) -> proto::NodePlan {
         ..DataStarted::default()
     }));
     complete_copies(survey, &mut state);
-    let after = forecast(survey, state, None);
+    let after = forecast(survey, state, joined);
     add_forecast(&mut plan, survey, &after);
     plan.groups_at_risk = after.moves_within_nodes as u32;
 

@@ -45,6 +45,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         broken_ports: context.probes.broken_ports(),
         service_waits: context.meta.waits(),
         state_saved: context.last_backup.get(),
+        disks: context.smart.reports(),
         has_asked_peers: context.asked_peers.has_ended(),
         awaits_all_nodes: context.handle.awaits_all_nodes(),
         directories: context.directories.space(),

@@ -44,7 +44,7 @@ pub struct Forecast {
 
 /// Forecasts the moves that follow from `state`, a copy of the survey's state that may contain changes.
 ///
-/// `joined`: the store of a node that joins, and its capacity. The survey does not contain it.
+/// `joined`: a new store, also of a node that joins, and its capacity. The survey does not contain it.
 pub fn forecast(survey: &Survey, mut state: ClusterState, joined: Option<(Replica, u64)>) -> Forecast {
     let mut usage = usage(survey);
     let view = |health| NodeView { health, confirmed: state.version(), slow: false };

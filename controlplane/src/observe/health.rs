@@ -31,6 +31,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const UP: &str = "up";
 const DOWN: &str = "down";
 const RESEED_REMEDY: &str = "run xsan-node --restore there, with the same file; if a node cannot return, continue without it with xsan-node --recover";
+const SMALL_REMEDY: &str = "add nodes until there are three, of which the third needs no disks; a cluster for trials can stay as it is";
 const ELECTION_REMEDY: &str = "wait for the election; if the finding stays, check the network between the voters, and start the nodes that are down";
 
 /// Returns all findings, the worst first. `status` must come from the same survey.
@@ -65,6 +66,8 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         links::findings(survey),
         super::nvme::findings(survey),
         super::mirrors::findings(survey),
+        super::devices::findings(survey),
+        super::quotas::findings(&survey.state),
     ]
     .concat()
     {
@@ -153,6 +156,8 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
         } else {
             found.add(Check::NoLeader, cluster(), format!("no leader has a quorum; {}", message()));
         }
+    } else if alive <= quorum && status.nodes.len() < 3 && alive == voters.len() {
+        found.add_with_remedy(Check::NoQuorumMargin, cluster(), message(), SMALL_REMEDY);
     } else if alive <= quorum {
         found.add(Check::NoQuorumMargin, cluster(), message());
     }

@@ -25,6 +25,7 @@ pub mod missing;
 pub mod moves;
 mod nvme;
 pub mod plans;
+pub mod quotas;
 mod room;
 #[cfg(test)]
 pub mod sample;
@@ -51,6 +52,7 @@ use crate::problems::Problems;
 use crate::raft::channels::Channels;
 use crate::raft::handle::RaftHandle;
 use crate::security::Security;
+use crate::smart::Smart;
 
 /// The parts of a node that observations and the API use.
 #[derive(Clone)]
@@ -65,9 +67,11 @@ pub struct Context {
     pub meta: Meta,
     pub security: Security,
     pub usage: usage::Recent,
+    pub quotas: quotas::Exchange,
     pub progress: tasks::Progress,
     pub history: history::History,
     pub probes: Probes,
+    pub smart: Smart,
     pub problems: Problems,
     pub asked_peers: AskedPeers,
     pub last_backup: LastBackup,

@@ -353,6 +353,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),
         release: answer.map(|answer| answer.release.clone()).unwrap_or_default(),
         stores,
+        disks: answer.map(|answer| answer.disks.clone()).unwrap_or_default(),
         caches: data.map(|data| data.caches.clone()).unwrap_or_default(),
         maintenance: state.is_in_maintenance(node.id),
         leaving: departure != Departure::Stays,

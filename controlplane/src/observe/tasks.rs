@@ -11,7 +11,7 @@ use xsan_control_core::state::command::milliseconds;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
 use xsan_protocol::ids::{Lineage, VolumeId};
-use xsan_protocol::map::{Move, MoveStage};
+use xsan_protocol::map::{Move, MoveStage, Node, Store};
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
 
@@ -44,6 +44,21 @@ struct Measured {
 /// A move has the same id in both directions: the number of the newer lineage.
 fn move_id(from: Lineage, one: &Move) -> String {
     TaskKind::Move.id(from.max(one.to).0)
+}
+
+/// The stores that leave their nodes.
+pub fn draining(state: &ClusterState) -> impl Iterator<Item = (&Node, &Store)> {
+    let stores = state
+        .map()
+        .nodes
+        .values()
+        .flat_map(|node| node.data.iter().flat_map(|data| &data.stores).map(move |store| (node, store)));
+    stores.filter(|(_, store)| store.leaving)
+}
+
+/// The ids of stores are random, so half of one is enough to tell the leaving ones apart.
+pub const fn drain_number(store: &Store) -> u64 {
+    store.id.0 as u32 as u64
 }
 
 impl Progress {
@@ -106,6 +121,20 @@ impl Progress {
             let replicas = map.groups.values().filter(|group| group.member(*node).is_some()).count();
             let kept = count_groups(state, |keeper| keeper.node == *node);
             add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64 + u64::from(kept)), None);
+        }
+        for (_, store) in draining(state) {
+            let replicas = map
+                .groups
+                .values()
+                .flat_map(|group| &group.members)
+                .filter(|member| member.store == store.id);
+            let kept = count_groups(state, |keeper| keeper.store == store.id);
+            add(
+                TaskKind::Drain.id(drain_number(store)),
+                0,
+                Some(replicas.count() as u64 + u64::from(kept)),
+                None,
+            );
         }
         // A group moves the blocks of lower lineages first. So a move that waits for its turn is not stalled.
         let mut latest = BTreeMap::new();
@@ -196,7 +225,20 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
                 detail,
             )
         });
-    of_command.chain(moves).chain(truncations).chain(removals).collect()
+    let drains = draining(state).map(|(node, store)| {
+        let (object, detail) = (
+            format!("device {} of node {}", store.device, node.name),
+            "its replicas go to other devices".to_owned(),
+        );
+        own(
+            TaskKind::Drain,
+            TaskKind::Drain.id(drain_number(store)),
+            (TaskState::Running, false),
+            object,
+            detail,
+        )
+    });
+    of_command.chain(moves).chain(truncations).chain(removals).chain(drains).collect()
 }
 
 #[cfg(test)]

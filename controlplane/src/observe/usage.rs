@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_nodekit::size::Size;
-use xsan_protocol::ids::{Lineage, NodeId};
+use xsan_protocol::ids::{Layer, Lineage, NodeId};
 use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto;
@@ -32,6 +32,7 @@ pub struct Usage(Option<Counts>);
 struct Counts {
     /// Used and freed bytes, by lineage and layer.
     layers: HashMap<(u64, u32), (u64, u64)>,
+    held_bytes: HashMap<(u64, u32), u64>,
     stored_bytes: HashMap<u64, u64>,
     saved_bytes: HashMap<u64, u64>,
     cold_bytes: HashMap<u64, u64>,
@@ -71,12 +72,26 @@ pub type Recent = Arc<Mutex<Option<(Instant, Shared<BoxFuture<'static, Arc<Usage
 impl Usage {
     /// Asks the primaries of all groups.
     pub async fn count(context: &Context) -> Self {
+        let (replies, groups) = Self::ask(context).await;
+        Self::sum(replies.into_iter(), groups)
+    }
+
+    /// Like `count`, and returns whether all groups were counted. Otherwise its numbers are lower bounds.
+    pub async fn count_at_least(context: &Context) -> (Self, bool) {
+        let (replies, groups) = Self::ask(context).await;
+        let counted = replies.iter().map(|reply| reply.groups as usize).sum::<usize>();
+        // During a change of primaries, a group can count twice.
+        (Self::sum(replies.into_iter(), counted.min(groups)), counted == groups)
+    }
+
+    /// Returns the replies, and the number of all groups.
+    async fn ask(context: &Context) -> (Vec<proto::UsageReply>, usize) {
         let state = context.handle.state();
         let primaries: BTreeSet<NodeId> =
             state.map().groups.values().filter_map(|group| group.primary).collect();
         let nodes = primaries.iter().filter_map(|node| state.map().nodes.get(node));
-        let replies = timeout(GATHER_WAIT, join_all(nodes.map(|node| fan_out::usage(context, node)))).await;
-        Self::sum(replies.unwrap_or_default().into_iter().flatten(), state.map().groups.len())
+        let replies = join_all(nodes.map(|node| timeout(GATHER_WAIT, fan_out::usage(context, node)))).await;
+        (replies.into_iter().flatten().flatten().collect(), state.map().groups.len())
     }
 
     /// Returns a count that is at most `RECENT` old, or an unknown one if the primaries are slow.
@@ -113,6 +128,8 @@ impl Usage {
                 }
             }
             for layer in reply.layers {
+                let held = counts.held_bytes.entry((layer.lineage, layer.layer)).or_default();
+                *held = held.saturating_add(layer.held_bytes);
                 let (used, freed) = counts.layers.entry((layer.lineage, layer.layer)).or_default();
                 (*used, *freed) =
                     (used.saturating_add(layer.used_bytes), freed.saturating_add(layer.freed_bytes));
@@ -130,7 +147,12 @@ impl Usage {
         Some(self.0.as_ref()?.stored_bytes.get(&lineage.0).copied().unwrap_or_default())
     }
 
-    /// The same, divided into hot and cold data.
+    /// The part of it that is in one layer, if the lineage has several.
+    pub fn held_bytes(&self, lineage: Lineage, layer: Layer) -> Option<u64> {
+        Some(self.0.as_ref()?.held_bytes.get(&(lineage.0, layer.0)).copied().unwrap_or_default())
+    }
+
+    /// The stored bytes, divided into hot and cold data.
     pub fn stored(&self, lineage: Lineage) -> Option<Stored> {
         let cold_bytes = self.0.as_ref()?.cold_bytes.get(&lineage.0).copied().unwrap_or_default();
         Some(Stored { hot_bytes: self.stored_bytes(lineage)?.saturating_sub(cold_bytes), cold_bytes })
@@ -179,8 +201,13 @@ mod tests {
     fn a_sum_that_lacks_groups_is_unknown() {
         let state = sample::state(3, 3);
         let volume = &state.map().volumes[&VolumeId(1)];
-        let layer =
-            proto::LayerUsage { lineage: volume.lineage.0, layer: 0, used_bytes: 2048, freed_bytes: 512 };
+        let layer = proto::LayerUsage {
+            lineage: volume.lineage.0,
+            layer: 0,
+            used_bytes: 2048,
+            freed_bytes: 512,
+            held_bytes: 0,
+        };
         let replies = || {
             [3, 1]
                 .map(|groups| proto::UsageReply { layers: vec![layer], groups, ..Default::default() })

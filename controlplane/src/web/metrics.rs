@@ -12,10 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
-use axum::http::header;
+use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use xsan_client::view::quota::TenantQuotaView;
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
 use xsan_protocol::objects::volume_label;
@@ -26,11 +27,12 @@ use xsan_protocol::proto::{
 
 use super::caller::{Caller, Failure};
 use crate::observe::survey::Survey;
-use crate::observe::{Context, fan_out, mirrors, status};
+use crate::observe::{Context, fan_out, mirrors, quotas, status};
 use crate::raft::peer::answer_in_time;
 use families::Families;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const CLASSIC_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The last line of an answer.
 const END: &str = "# EOF\n";
 /// Volumes of a node that get series, and likewise buckets. Those with the most operations are chosen.
@@ -44,6 +46,7 @@ pub struct Cache(Mutex<Option<(Instant, String)>>);
 
 pub async fn scrape(
     caller: Caller,
+    headers: HeaderMap,
     Extension(cache): Extension<Arc<Cache>>,
 ) -> Result<impl IntoResponse, Failure> {
     caller.admit("Health")?;
@@ -62,7 +65,11 @@ pub async fn scrape(
         own.gauge("ticket_end_timestamp_seconds", help, &[], end / 1000);
     }
     let text = text.strip_suffix(END).unwrap_or(&text).to_owned() + &own.encode(labels(&caller.context));
-    Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text))
+    let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    Ok(match accepted.contains("application/openmetrics-text") {
+        true => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text),
+        false => ([(header::CONTENT_TYPE, CLASSIC_TYPE)], families::classic(&text)),
+    })
 }
 
 /// The labels of all series.
@@ -77,8 +84,9 @@ async fn collect(context: &Context) -> String {
     let cluster =
         async { if leads { Some(status::cluster(&Survey::of_serving(context).await)) } else { None } };
     let (nodes, request) = (Vec::from_iter(state.map().nodes.get(&own)), proto::PerfStatsRequest::default());
-    let (perf, services, cluster) =
-        tokio::join!(fan_out::perf(context, &state, &nodes, &request), services(context), cluster);
+    let tenants = async { if leads { quotas::list(context, &state).await } else { Vec::new() } };
+    let (perf, services, cluster, tenants) =
+        tokio::join!(fan_out::perf(context, &state, &nodes, &request), services(context), cluster, tenants);
     let (mut all, raft) = (Families::default(), context.handle.metrics());
     all.gauge("release", "The release of the node, as a label", &[("release", fan_out::RELEASE)], true);
     all.gauge("raft_leads", "Whether this node leads with a majority", &[], leads);
@@ -94,6 +102,8 @@ async fn collect(context: &Context) -> String {
     let perf = perf.nodes.into_iter().find(|perf| perf.reachable);
     all.gauge("data_up", "Whether the data process answers", &[], perf.is_some());
     stores(&mut all, &context.link.status().unwrap_or_default());
+    disks(&mut all, &context.smart.reports());
+    tenant_quotas(&mut all, &tenants);
     links(&mut all, context);
     if let Some(mut perf) = perf {
         data_process(&mut all, &perf);
@@ -183,6 +193,47 @@ fn stores(all: &mut Families, status: &DataStatus) {
     }
 }
 
+fn disks(all: &mut Families, reports: &[proto::DiskReport]) {
+    for disk in reports {
+        let labels = &[("device", &*disk.device), ("model", &disk.model), ("serial", &disk.serial)];
+        all.gauge(
+            "disk_answers",
+            "Whether smartctl has read the disk at its last attempt",
+            labels,
+            disk.problem.is_empty(),
+        );
+        all.gauge(
+            "disk_failing",
+            "Whether the disk announces its failure",
+            labels,
+            !disk.warnings.is_empty(),
+        );
+        for (name, help, value) in [
+            ("disk_wear_percent", "The used part of its rated endurance", disk.wear_percent.map(u64::from)),
+            ("disk_temperature_celsius", "The temperature of the disk", disk.celsius.map(u64::from)),
+            ("disk_media_errors", "Its uncorrected reads and replaced sectors", disk.media_errors),
+        ] {
+            value.into_iter().for_each(|value| all.gauge(name, help, labels, value));
+        }
+    }
+}
+
+/// An unknown use has no series, and neither has a limit that is off.
+fn tenant_quotas(all: &mut Families, quotas: &[proto::TenantQuotaStatus]) {
+    for quota in quotas.iter().map(TenantQuotaView::of) {
+        for (name, help, value) in [
+            ("quota_used_bytes", "The data under a prefix, of one replica", quota.used_bytes),
+            ("quota_used_max_bytes", "The limit of the used bytes", quota.used_bytes_max),
+            ("quota_provisioned_bytes", "The sizes of its volumes", Some(quota.provisioned_bytes)),
+            ("quota_provisioned_max_bytes", "The limit of these sizes", quota.provisioned_bytes_max),
+            ("quota_names", "Its volumes, snapshots, buckets and file systems", Some(quota.names)),
+            ("quota_names_max", "The limit of these names", quota.names_max),
+        ] {
+            value.into_iter().for_each(|value| all.gauge(name, help, &[("prefix", &quota.prefix)], value));
+        }
+    }
+}
+
 fn data_process(all: &mut Families, perf: &NodePerf) {
     for shard in &perf.shards {
         let (index, core) = (shard.shard.to_string(), shard.core.to_string());
@@ -200,12 +251,11 @@ fn data_process(all: &mut Families, perf: &NodePerf) {
         all.histogram("stage_seconds", help, &[("stage", &stage.name)], &stage.histogram, sum_us(stage));
     }
     for counter in perf.counters.iter().filter(|counter| !counter.name.starts_with("cpu_")) {
-        all.counter(
-            &format!("data_{}", counter.name),
-            "A counter of xsan-debug perf-stats",
-            &[],
-            counter.value as f64,
-        );
+        let (name, value) = match counter.name.strip_suffix("_us") {
+            Some(name) => (format!("data_{name}_seconds"), seconds(counter.value)),
+            None => (format!("data_{}", counter.name), counter.value as f64),
+        };
+        all.counter(&name, "A counter of xsan-debug perf-stats", &[], value);
     }
 }
 

@@ -36,6 +36,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
         failure_domain: String::new(),
         data_dir: directory.join(format!("node-{number}")),
         log_file: None,
+        smart_command: None,
         local_api: None,
         web: xsan_nodekit::config::Web { port: 0, ..Default::default() },
         founding_of_stores: 0,

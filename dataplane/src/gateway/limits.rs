@@ -10,23 +10,18 @@
 mod sharing;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use xsan_nodekit::tenants::Cost;
+use xsan_nodekit::token_bucket::TokenBucket;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Limits;
+use xsan_protocol::units::UNIT_SIZE;
 
 use crate::disk::os;
 use crate::volume::request::{Present, Volumes};
 pub use sharing::Sharing;
-
-/// The smallest burst is the amount that a limit allows in this fraction of a second: 50 ms.
-/// Connections wait for at least a millisecond, and must not lose the allowance of that time.
-const BURST_PART: u64 = 20;
-
-/// Parts of a limit are counted in this many steps.
-const WHOLE: u64 = 1 << 20;
 
 /// A waiting request notices changed limits after this time.
 const LIMITS_CHECKED: Duration = Duration::from_millis(100);
@@ -56,18 +51,19 @@ impl Throttles {
 
 #[derive(Debug, Default)]
 pub struct Throttle {
-    operations: Bucket,
-    bytes: Bucket,
+    operations: TokenBucket,
+    bytes: TokenBucket,
 }
 
 impl Throttle {
-    /// Waits until the volume's limits allow a request of `bytes` bytes. The request holds no buffers meanwhile.
+    /// Waits until the limits of the volume and of its tenant allow a request of `bytes` bytes. It holds no buffers meanwhile.
     /// Once `is_stopping` returns true, it waits no longer.
     pub async fn wait<V: Volumes>(
         &self,
         volumes: &V,
         volume: VolumeId,
         bytes: u64,
+        writes: bool,
         is_stopping: impl Fn() -> bool,
     ) {
         let mut waiting = None;
@@ -77,6 +73,16 @@ impl Throttle {
         {
             let now_ns = os::boottime_ns();
             let Err(wait_ns) = self.admit(&limits, now_ns, bytes) else { break };
+            waiting.get_or_insert_with(|| Waiting { volumes, volume, since_ns: now_ns });
+            monoio::time::sleep(Duration::from_nanos(wait_ns).min(LIMITS_CHECKED)).await;
+        }
+        // Only the stores know whether a write takes space. So each one counts with whole units.
+        let growth_bytes = if writes { bytes.next_multiple_of(UNIT_SIZE as u64) } else { 0 };
+        while let Some(tenant) = volumes.tenant(volume).filter(|_| !is_stopping()) {
+            let now_ns = os::boottime_ns();
+            let Err(wait_ns) = tenant.admit(now_ns, Cost { operations: 1, bytes, growth_bytes }) else {
+                break;
+            };
             waiting.get_or_insert_with(|| Waiting { volumes, volume, since_ns: now_ns });
             monoio::time::sleep(Duration::from_nanos(wait_ns).min(LIMITS_CHECKED)).await;
         }
@@ -106,55 +112,6 @@ impl<V: Volumes> Drop for Waiting<'_, V> {
     fn drop(&mut self) {
         self.volumes.observe_limited(self.volume, os::boottime_ns() - self.since_ns);
     }
-}
-
-/// A token bucket. It stores the time at which it is full again.
-#[derive(Debug, Default)]
-struct Bucket {
-    full_at_ns: AtomicU64,
-    /// The limit that `full_at_ns` belongs to.
-    rate: AtomicU64,
-    /// The share of the limit that other nodes use, below `WHOLE`. A larger share makes each request cost more.
-    ceded: AtomicU64,
-    /// The amount that was admitted, and whether a request had to wait, since `sharing` last looked.
-    used: AtomicU64,
-    has_waited: AtomicBool,
-}
-
-impl Bucket {
-    /// The time until the bucket is out of debt. 0 without a limit.
-    fn debt_ns(&self, rate: u64, burst: u64, now_ns: u64) -> u64 {
-        if rate == 0 {
-            return 0;
-        }
-        if self.rate.load(Ordering::Relaxed) != rate {
-            // A debt from another limit does not count.
-            self.full_at_ns.store(now_ns, Ordering::Relaxed);
-            self.rate.store(rate, Ordering::Relaxed);
-        }
-        let size_ns = duration_ns(burst.max(rate / BURST_PART).max(1), rate);
-        let debt_ns =
-            self.full_at_ns.load(Ordering::Relaxed).saturating_sub(now_ns).saturating_sub(size_ns - 1);
-        if debt_ns > 0 {
-            self.has_waited.store(true, Ordering::Relaxed);
-        }
-        debt_ns
-    }
-
-    fn pay(&self, rate: u64, now_ns: u64, amount: u64) {
-        if rate == 0 {
-            return;
-        }
-        self.used.fetch_add(amount, Ordering::Relaxed);
-        let own = WHOLE - self.ceded.load(Ordering::Relaxed);
-        let cost_ns = duration_ns(amount.saturating_mul(WHOLE), rate.saturating_mul(own));
-        let paid = |full_at_ns: u64| Some(full_at_ns.max(now_ns).saturating_add(cost_ns));
-        let _ = self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, paid);
-    }
-}
-
-fn duration_ns(amount: u64, rate: u64) -> u64 {
-    u64::try_from(u128::from(amount) * 1_000_000_000 / u128::from(rate)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -61,6 +61,8 @@ pub struct UsagePart {
     pub number: u64,
     pub layers: Vec<LayerUsage>,
     pub stored: Vec<StoredUsage>,
+    /// The bytes in each layer itself, for the lineages that have several.
+    pub held: Vec<(Lineage, Layer, u64)>,
     /// Only the last part has the number of counted groups.
     pub groups: Option<u32>,
 }
@@ -272,7 +274,7 @@ impl Usage {
     /// Returns the next part of an answer. The request stays first in the queue until its last part.
     fn report(&mut self, mut request: Request, lineages: &Lineages, now_ns: u64) -> UsagePart {
         let (number, mut layers, mut work) = (request.number, Vec::new(), 0);
-        let mut totals = Vec::new();
+        let (mut totals, mut held) = (Vec::new(), Vec::new());
         while work < 4 * SLICE_WORK {
             let start = request.reported.map_or(Unbounded, |lineage| Excluded((lineage, MOVED)));
             let Some((&(stored, _), _)) = self.totals.range((start, Unbounded)).next() else {
@@ -281,6 +283,7 @@ impl Usage {
                     number,
                     layers,
                     stored: totals,
+                    held,
                     groups: Some(self.checked.values().filter(is_new).count() as u32),
                 };
             };
@@ -295,12 +298,14 @@ impl Usage {
             let all: i64 = sums.clone().map(|(_, units)| units.stored).sum();
             let saved: i64 = sums.clone().map(|(_, units)| units.saved).sum();
             let cold: i64 = sums.clone().map(|(_, units)| units.cold).sum();
+            let of_layers = sums.clone().filter(|(_, units)| tree.is_some() && units.stored > 0);
             let tops = match tree {
                 Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
+            held.extend(of_layers.map(|(layer, units)| (lineage, layer, bytes(units.stored))));
             totals.push(StoredUsage {
                 lineage: stored,
                 bytes: bytes(all),
@@ -312,7 +317,7 @@ impl Usage {
             }));
         }
         self.requests.push_front(request);
-        UsagePart { number, layers, stored: totals, groups: None }
+        UsagePart { number, layers, stored: totals, held, groups: None }
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use xsan_nodekit::config::{ConfigError, NodeConfig};
+use xsan_nodekit::tenants::Tenants;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, ShardIndex, StoreId};
 use xsan_protocol::map;
@@ -98,6 +99,7 @@ struct ShardPlan {
     nvme: Arc<nvme::Target>,
     vhost: vhost::Shards<VolumeClient>,
     accounts: Accounts,
+    tenants: Arc<Tenants>,
     mesh: MeshEnd<Message>,
     ready: mpsc::Sender<Result<Ready, BootError>>,
     /// The process without its stores.
@@ -148,7 +150,7 @@ impl Process {
         let counters = Arc::new(nbd::Counters::default());
         let vhost = vhost::Shards::new(cores.len());
         let vhost = vhost.map_err(|source| BootError::System { what: "creating an eventfd", source })?;
-        let accounts = Accounts::default();
+        let (accounts, tenants) = (Accounts::default(), Arc::<Tenants>::default());
         let (ready, from_shards) = mpsc::channel();
         let (stopped, all_stopped) = mpsc::channel();
         let directory = config.cluster.data_dir.join("data");
@@ -200,6 +202,7 @@ impl Process {
                 nvme: nvme.clone(),
                 vhost: vhost.clone(),
                 accounts: accounts.clone(),
+                tenants: tenants.clone(),
                 mesh,
                 ready: ready.clone(),
                 process: process.clone(),
@@ -343,6 +346,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         pool,
         plan.ledger.clone(),
         plan.accounts.clone(),
+        plan.tenants.clone(),
     );
     let connections = Connections {
         identity: identity.clone(),
@@ -442,5 +446,11 @@ fn start_link(plan: &ShardPlan, handle: &Handle) -> Control {
     spawn(link::run(config.cluster.link_socket(), sender.clone(), on_event));
     spawn(tasks::status(handle.clone(), config.network.heartbeat_interval));
     let cluster_id = config.cluster.cluster_id.as_str().into();
-    Control::new(sender, usize::from(plan.shard_count), cluster_id, plan.lease_until_ns.clone())
+    Control::new(
+        sender,
+        usize::from(plan.shard_count),
+        cluster_id,
+        plan.lease_until_ns.clone(),
+        plan.tenants.clone(),
+    )
 }

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use xsan_nodekit::tenants::Tenants;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, ShardIndex, VolumeId};
 use xsan_protocol::map::{ClusterMap, MapError, Volume};
@@ -81,6 +82,7 @@ pub struct Control {
     shard_count: usize,
     cluster_id: Rc<str>,
     lease_until_ns: Arc<AtomicU64>,
+    tenants: Arc<Tenants>,
     next_number: u64,
     opens: HashMap<u64, Open>,
     /// Unanswered requests to admit a guest: the shard that asked, and its number for the request.
@@ -116,6 +118,7 @@ impl Control {
         shard_count: usize,
         cluster_id: Rc<str>,
         lease_until_ns: Arc<AtomicU64>,
+        tenants: Arc<Tenants>,
     ) -> Self {
         let (opens, questions, sessions) = (HashMap::new(), HashMap::new(), BTreeMap::new());
         Self {
@@ -123,6 +126,7 @@ impl Control {
             shard_count,
             cluster_id,
             lease_until_ns,
+            tenants,
             next_number: 1,
             opens,
             admissions: HashMap::new(),
@@ -332,6 +336,13 @@ impl Control {
             Some(Body::NvmeTable(table)) => {
                 let table = Arc::new(table);
                 self.to_all(|| Message::NvmeTable(table.clone()))
+            }
+            Some(Body::QuotaGrants(granted)) => {
+                let now_ns = crate::disk::os::boottime_ns();
+                self.tenants.on_grants(granted.grants, now_ns);
+                let reports = proto::QuotaReports { uses: self.tenants.report(now_ns), ..Default::default() };
+                self.send(request_id, Body::QuotaReports(reports));
+                Outcome::Nothing
             }
             Some(Body::UsageRequest(_)) => self.ask_usage(request_id),
             Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),

@@ -11,6 +11,7 @@ mod identify;
 mod keys;
 mod look;
 mod rekey;
+mod replace;
 mod survey;
 
 use std::path::{Path, PathBuf};

@@ -68,10 +68,16 @@ impl UsageRequests {
     /// Adds a part. After the last one, returns the id of the request and its reply.
     pub fn on_part(&mut self, part: UsagePart) -> Option<(u64, proto::UsageReply)> {
         let sum = self.0.get_mut(&part.number)?;
+        let empty = |lineage: Lineage, layer: Layer| proto::LayerUsage {
+            lineage: lineage.0,
+            layer: layer.0,
+            ..Default::default()
+        };
+        for (lineage, layer, bytes) in part.held {
+            sum.layers.entry((lineage, layer)).or_insert(empty(lineage, layer)).held_bytes += bytes;
+        }
         for LayerUsage { lineage, layer, used_bytes, freed_bytes } in part.layers {
-            let empty =
-                proto::LayerUsage { lineage: lineage.0, layer: layer.0, used_bytes: 0, freed_bytes: 0 };
-            let all = sum.layers.entry((lineage, layer)).or_insert(empty);
+            let all = sum.layers.entry((lineage, layer)).or_insert(empty(lineage, layer));
             all.used_bytes += used_bytes;
             all.freed_bytes += freed_bytes;
         }

@@ -25,6 +25,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_nodekit::tenants::{Tenant, Tenants};
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};
@@ -40,6 +41,7 @@ use super::ledger::{Connection, DirtyVolumes, Ledger};
 use super::minimum::{Accounts, Minimums};
 use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
+use super::quotas::Quotas;
 use super::request::{
     BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, PeerKind, Present, Refusal, Segment,
     Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX,
@@ -120,6 +122,7 @@ pub struct VolumeClient {
     zeroes: PageData,
     pub(super) moved: MovedBlocks,
     minimums: Minimums,
+    quotas: Rc<Quotas>,
     dirty: Rc<DirtyVolumes>,
     routes: Rc<RefCell<Routes>>,
     /// No read is tried locally before this time.
@@ -160,6 +163,7 @@ impl VolumeClient {
         pool: &'static BufferPool,
         ledger: Arc<Ledger>,
         accounts: Accounts,
+        tenants: Arc<Tenants>,
     ) -> Self {
         let mut zeroes = pool.alloc(ZEROES_BYTES).expect("the pool of a starting shard has free buffers");
         zeroes.fill(0);
@@ -172,6 +176,7 @@ impl VolumeClient {
             zeroes,
             moved: MovedBlocks::default(),
             minimums: Minimums::new(accounts),
+            quotas: Rc::new(Quotas::new(tenants)),
             dirty,
             routes: Rc::default(),
             local_from_ns: Rc::default(),
@@ -266,6 +271,7 @@ impl VolumeClient {
         {
             return Err(Code::VolumeReserved);
         }
+        self.quotas.admit(volume, request, &*self.transport)?;
         let connection = request.client.connection().get_or_init(|| {
             let client = || Writer::of(request.client.peer, &map, self.transport.node());
             let inherits_nothing = is_internal(&volume.name) || request.client.peer.kind == PeerKind::Nvme;
@@ -634,6 +640,10 @@ impl Volumes for VolumeClient {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume)?;
         Some(Present { size_bytes: volume.size_bytes, limits: volume.limits })
+    }
+
+    fn tenant(&self, volume: VolumeId) -> Option<Rc<Tenant>> {
+        self.quotas.of(volume, &*self.transport)
     }
 
     fn observe_limited(&self, volume: VolumeId, ns: u64) {

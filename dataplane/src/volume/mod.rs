@@ -15,6 +15,7 @@
 pub mod dirty;
 pub mod ledger;
 pub mod pending;
+mod quotas;
 pub mod recorder;
 pub mod request;
 pub mod routes;

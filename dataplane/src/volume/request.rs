@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use xsan_nodekit::tenants::Tenant;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
 use xsan_protocol::limits::IO_TIMEOUT;
@@ -69,12 +70,19 @@ pub enum PeerKind {
     Nvme,
     /// It reads a point of a mirror, and gives way to other clients.
     Background,
+    /// It writes a point of a mirror, or reads the last one.
+    Mirror,
 }
 
 impl Client {
     /// The time for which its requests are retried.
     pub(super) const fn timeout(&self) -> Duration {
         if matches!(self.peer.kind, PeerKind::Nvme) { NVME_TIMEOUT } else { IO_TIMEOUT }
+    }
+
+    /// Limits and quotas are for the clients of a volume. They must not delay or refuse a failover.
+    pub const fn is_limited(&self) -> bool {
+        matches!(self.peer.kind, PeerKind::Ordinary | PeerKind::Nvme)
     }
 
     pub fn new(token: FencingToken, peer: Peer) -> Self {
@@ -281,12 +289,17 @@ pub trait Volumes: Clone + 'static {
     /// The volume's present properties. `None` if the volume is deleted.
     fn present(&self, volume: VolumeId) -> Option<Present>;
 
+    /// The quotas that cover the volume.
+    fn tenant(&self, _volume: VolumeId) -> Option<Rc<Tenant>> {
+        None
+    }
+
     /// Records the time that a request waited because of the volume's limits.
     fn observe_limited(&self, volume: VolumeId, ns: u64);
 
     /// Carries out one request. Any number may be in flight, and their order is not defined.
     ///
     /// # Errors
-    /// 202 `StorageFull`, 303 `OutOfRange`, 304 `VolumeNotFound`, 307 `Fenced`, 312 `ClientGone`, 5 `Timeout`.
+    /// 202 `StorageFull`, 397 `TenantFull`, 303 `OutOfRange`, 304 `VolumeNotFound`, 307 `Fenced`, 312 `ClientGone`, 5 `Timeout`.
     fn submit(&self, request: BlockRequest) -> impl Future<Output = Result<BlockReply, Code>>;
 }

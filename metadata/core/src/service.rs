@@ -165,6 +165,7 @@ impl<C> Service<C> {
     /// Tells the service its object store, before the first request. That of a snapshot refuses all changes.
     pub fn begin(&mut self, object_store: &ObjectStore) -> Result<(), Fault> {
         self.snapshot_used = object_store.is_snapshot().then_some(self.serves_from);
+        self.tables.branch = object_store.branch;
         self.has_buckets = object_store.kind() == StoreKind::Objects;
         if object_store.kind() == StoreKind::Files {
             let created = Duration::from_millis(object_store.created_unix_ms).into();

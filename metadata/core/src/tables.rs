@@ -52,6 +52,8 @@ impl Changes {
 }
 
 pub struct Tables {
+    /// See `ObjectStore::branch`.
+    pub branch: u32,
     base: Box<dyn Base>,
     /// The changes of the checkpoint that is being written.
     frozen: Option<Arc<Changes>>,
@@ -63,7 +65,7 @@ pub struct Tables {
 impl Tables {
     /// Returns the tables with the marker of their checkpoint.
     pub fn open(base: Box<dyn Base>) -> Result<(Self, proto::Checkpoint), Fault> {
-        let mut tables = Self { base, frozen: None, recent: Changes::default(), position: 0 };
+        let mut tables = Self { branch: 0, base, frozen: None, recent: Changes::default(), position: 0 };
         let checkpoint: proto::Checkpoint = tables.begin().get(keys::CHECKPOINT)?.unwrap_or_default();
         tables.position = checkpoint.position;
         Ok((tables, checkpoint))
@@ -121,12 +123,14 @@ pub struct Transaction<'a> {
 
 /// A transaction makes at most 2 to this power ids.
 const ID_BITS: u32 = 10;
+/// The highest bits of the id of a value are its branch.
+const BRANCH_BITS: u32 = 10;
 /// The tags and lengths of an encoded change.
 const FRAMING_BYTES_MAX: usize = 16;
 
 /// The position of the transaction that has made an id.
 pub const fn position_of(id: u64) -> u64 {
-    id >> ID_BITS
+    id << BRANCH_BITS >> (BRANCH_BITS + ID_BITS)
 }
 
 impl Transaction<'_> {
@@ -140,6 +144,11 @@ impl Transaction<'_> {
         self.ids += 1;
         assert!(self.ids < 1 << ID_BITS);
         self.position() << ID_BITS | self.ids
+    }
+
+    /// Like `new_id`. It also differs from the ids that the other site of a mirror gave out before a forced failover.
+    pub fn new_value_id(&mut self) -> u64 {
+        u64::from(self.tables.branch.min((1 << BRANCH_BITS) - 1)) << (u64::BITS - BRANCH_BITS) | self.new_id()
     }
 
     /// The newest first.

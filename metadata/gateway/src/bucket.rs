@@ -14,6 +14,7 @@ use xsan_meta_core::proto::{
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, Conflicts};
 
+use crate::quotas::Account;
 use crate::session::{ServiceClient, Session};
 use crate::{Content, Reader, Result, Writer};
 
@@ -60,6 +61,10 @@ impl Bucket {
     async fn decide_again(&self) -> Result<()> {
         let record = self.settings().await?;
         self.assumption.as_ref().map_or(Ok(()), |assumption| assumption.on_changed(record))
+    }
+
+    fn account(&self) -> Option<Account> {
+        self.client.router.link.quotas.account("bucket", &self.record.name)
     }
 
     fn object(&self) -> String {
@@ -116,7 +121,7 @@ impl Bucket {
 
     /// Begins the content of a value or part. `expected_bytes` only guides the allocation of space.
     pub fn writer(&self, expected_bytes: Option<u64>) -> Writer {
-        Writer::new(Arc::clone(&self.client), self.object(), expected_bytes)
+        Writer::new(Arc::clone(&self.client), self.object(), expected_bytes, self.account())
     }
 
     /// Stores a value. The content must come from a writer of this bucket.
@@ -173,7 +178,7 @@ impl Bucket {
             let pin = self.client.session().await?.pin();
             match self.call_in(&pin.session, wanted.clone()).await {
                 Err(refusal) if refusal.reason() == Code::SessionEnded => {}
-                found => return Ok(Reader::new(found?, pin)),
+                found => return Ok(Reader::new(found?, pin, self.account())),
             }
         }
     }

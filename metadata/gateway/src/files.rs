@@ -159,12 +159,20 @@ impl FileSystem {
         Ok(Hold(Arc::new(self.session().await?.pin())))
     }
 
-    /// Keeps a session, so that the service knows this client also while it is idle. Returns if the file system is deleted.
+    /// Keeps a session, so that the service knows this client also while it is idle.
+    /// Returns if the file system is deleted, or the failover of a mirror has stopped it.
     pub async fn stay(&self) -> Refusal {
         loop {
             match self.session().await {
                 Err(refusal) if ![Code::ServiceAbsent, Code::StorageFull].contains(&refusal.reason()) => {
-                    return refusal;
+                    let catalog = self.gateway.link().catalog();
+                    let is_stopped =
+                        |now: &ObjectStore| now.data_volume == self.record.data_volume && now.is_standby;
+                    return if catalog.stores.iter().any(is_stopped) {
+                        Refusal::new(Code::Standby, self.record.describe())
+                    } else {
+                        refusal
+                    };
                 }
                 _ => tokio::time::sleep(BEAT_INTERVAL).await,
             }

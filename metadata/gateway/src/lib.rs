@@ -12,6 +12,7 @@ mod bucket;
 mod files;
 mod link;
 mod peer;
+mod quotas;
 mod reader;
 mod route;
 mod session;

@@ -16,6 +16,7 @@ use xsan_protocol::proto::meta_link_client::MetaLinkClient;
 use xsan_protocol::proto::{self, Catalog, WatchCatalogReply};
 use xsan_trust::Trust;
 
+use crate::quotas::Quotas;
 use crate::waits::Waits;
 use crate::{Result, lock};
 
@@ -31,6 +32,9 @@ pub struct Link {
     feature_level: Arc<AtomicU32>,
     is_out_of_service: Arc<AtomicBool>,
     encrypted_stores: Arc<Mutex<Vec<u64>>>,
+    reporter: u64,
+    /// Each report and its answer renew them.
+    pub quotas: Quotas,
     pub(crate) trust: Trust,
     pub(crate) waits: Waits,
 }
@@ -59,6 +63,8 @@ impl Link {
             feature_level: Arc::default(),
             is_out_of_service: Arc::default(),
             encrypted_stores: Arc::default(),
+            reporter: xsan_nodekit::random::number(),
+            quotas: Quotas::default(),
             trust: Trust::default(),
             waits: Waits::default(),
         })
@@ -96,6 +102,7 @@ impl Link {
         self.feature_level.fetch_max(reply.feature_level, Ordering::Relaxed);
         self.is_out_of_service.store(reply.is_out_of_service, Ordering::Relaxed);
         *lock(&self.encrypted_stores) = reply.encrypted_stores;
+        reply.quotas.into_iter().for_each(|granted| self.quotas.on_grants(granted));
         reply.catalog.into_iter().for_each(|catalog| self.learn(catalog));
     }
 
@@ -123,6 +130,8 @@ impl Link {
             problems,
             plain_clients,
             waits: self.waits.report(),
+            quotas: Some(self.quotas.report()),
+            reporter: self.reporter,
         };
         let reply = self.client.clone().watch_catalog(request).await;
         self.is_connected.store(reply.is_ok(), Ordering::Relaxed);

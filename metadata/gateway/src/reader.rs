@@ -7,10 +7,12 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use xsan_meta_core::proto::{Extent, Found, GetPart, Part, Refusal, Value};
+use xsan_nodekit::tenants::Cost;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 
 use crate::Result;
+use crate::quotas::Account;
 use crate::session::Pin;
 
 /// Reads of one stream in flight.
@@ -21,6 +23,7 @@ pub struct Reader {
     /// The result of the lookup. It has a value.
     pub found: Found,
     pin: Arc<Pin>,
+    account: Option<Account>,
 }
 
 /// Some bytes of a value.
@@ -30,9 +33,9 @@ enum Piece {
 }
 
 impl Reader {
-    pub(crate) fn new(found: Found, pin: Pin) -> Self {
+    pub(crate) fn new(found: Found, pin: Pin, account: Option<Account>) -> Self {
         pin.narrow(found.value.as_ref().map_or(0, |value| value.content));
-        Self { found, pin: Arc::new(pin) }
+        Self { found, pin: Arc::new(pin), account }
     }
 
     /// The value that the reader reads.
@@ -64,11 +67,19 @@ impl Reader {
                 Result::Ok(stream::iter(pieces(&part, within)).map(Result::Ok))
             }
         });
-        pieces
+        let chunks = pieces
             .try_flatten()
             .map_ok(move |piece| read(Arc::clone(&reading), piece))
-            .try_buffered(READS_MAX)
-            .boxed()
+            .try_buffered(READS_MAX);
+        let Some(account) = self.account.clone() else { return chunks.boxed() };
+        let paced = chunks.and_then(move |chunk| {
+            let account = account.clone();
+            async move {
+                account.wait(Cost { bytes: chunk.len() as u64, ..Cost::default() }).await;
+                Ok(chunk)
+            }
+        });
+        paced.boxed()
     }
 }
 

@@ -22,10 +22,12 @@ use xsan_meta_core::proto::{
 use xsan_nodekit::random;
 use xsan_nodekit::reconnect::Reconnecting;
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::StoreKind;
 
 pub use extents::Reservation;
 
 use crate::files::Table;
+use crate::quotas::Account;
 use crate::route::Router;
 use crate::{DataVolume, Result, lock};
 
@@ -307,8 +309,22 @@ impl Session {
         self.send(Request { assumed: assumed.to_vec(), ..Request::default() }, call).await
     }
 
+    /// The account of a bucket, or else of the session's file system.
+    pub(crate) fn account(&self, bucket: Option<&str>) -> Option<Account> {
+        let link = &self.router.link;
+        if let Some(bucket) = bucket {
+            return link.quotas.account("bucket", bucket);
+        }
+        let catalog = Some(link.catalog()).filter(|catalog| !catalog.quotas.is_empty())?;
+        let store = catalog.store(self.object_store).filter(|store| store.kind() == StoreKind::Files)?;
+        link.quotas.account("file system", &store.name)
+    }
+
     /// Like `call`, with the conditions and the time of `about`.
     pub(crate) async fn send<C: Call>(self: &Arc<Self>, about: Request, call: C) -> Result<C::Output> {
+        if let Some(account) = self.account(about.bucket.as_ref().map(|bucket| bucket.name.as_str())) {
+            Box::pin(account.admit(call.clone().into())).await?;
+        }
         if !C::NEEDS_NUMBER {
             let answer = timeout(self.router.place.patience(), self.exchange(about, call)).await;
             return answer.unwrap_or_else(|_| Err(self.router.absent(self.object_store)));

@@ -7,10 +7,12 @@ use bytes::{Bytes, BytesMut};
 use tokio::task::JoinHandle;
 use xsan_meta_core::limits::{INLINE_BYTES_MAX, LARGE_BYTES, PAGE, PART_BYTES_MAX};
 use xsan_meta_core::proto::{Checksum, Part, Refusal};
+use xsan_nodekit::tenants::{Cost, Upload};
 use xsan_protocol::error::Code;
 use xsan_protocol::units::UNIT_SIZE;
 
 use crate::Result;
+use crate::quotas::Account;
 use crate::session::{Reservation, ServiceClient};
 
 /// Bytes of one write.
@@ -25,6 +27,8 @@ pub struct Writer {
     client: Arc<ServiceClient>,
     object: String,
     expected_bytes: Option<u64>,
+    /// `None`: no quota covers the bucket.
+    counted: Option<(Account, Upload)>,
     size_bytes: u64,
     buffer: BytesMut,
     reservation: Option<Arc<Reservation>>,
@@ -66,9 +70,16 @@ impl Content {
 }
 
 impl Writer {
-    pub(crate) fn new(client: Arc<ServiceClient>, object: String, expected_bytes: Option<u64>) -> Self {
+    pub(crate) fn new(
+        client: Arc<ServiceClient>,
+        object: String,
+        expected_bytes: Option<u64>,
+        account: Option<Account>,
+    ) -> Self {
+        let counted =
+            account.and_then(|account| account.tenant().map(|tenant| (account, tenant.begin_upload())));
         let (buffer, writes) = (BytesMut::new(), VecDeque::new());
-        Self { client, object, expected_bytes, size_bytes: 0, buffer, reservation: None, writes }
+        Self { client, object, expected_bytes, counted, size_bytes: 0, buffer, reservation: None, writes }
     }
 
     /// The number of bytes so far.
@@ -79,11 +90,12 @@ impl Writer {
     /// Appends data. Waits while too many writes are in flight.
     ///
     /// # Errors
-    /// 202 `StorageFull`, 359 `ObjectTooLarge`, or an error of the object store. The writer is unusable then.
+    /// 202 `StorageFull`, 397 `TenantFull`, 359 `ObjectTooLarge`, or an error of the object store. The writer is unusable then.
     pub async fn push(&mut self, mut data: Bytes) -> Result<()> {
         if self.size_bytes + data.len() as u64 > PART_BYTES_MAX {
             return Err(Refusal::new(Code::ObjectTooLarge, &self.object));
         }
+        self.count(0, data.len() as u64).await?;
         while !data.is_empty() {
             let piece = data.split_to(data.len().min(CHUNK_BYTES - self.buffer.len()));
             self.size_bytes += piece.len() as u64;
@@ -109,6 +121,7 @@ impl Writer {
     /// As for `push`.
     pub async fn write_through(&mut self, units: Bytes) -> Result<()> {
         assert!(self.buffer.is_empty() && units.len().is_multiple_of(UNIT_SIZE));
+        self.count(0, units.len() as u64).await?;
         self.size_bytes += units.len() as u64;
         if self.size_bytes > PART_BYTES_MAX {
             return Err(Refusal::new(Code::ObjectTooLarge, &self.object));
@@ -119,6 +132,7 @@ impl Writer {
 
     /// Returns once all data is on stable media.
     pub async fn finish(mut self) -> Result<Content> {
+        self.count(1, 0).await?;
         let (mut rest, mut inline) = (std::mem::take(&mut self.buffer), Bytes::new());
         if self.size_bytes <= INLINE_BYTES_MAX as u64 {
             inline = rest.freeze();
@@ -129,6 +143,14 @@ impl Writer {
         self.wait_for_writes(0).await?;
         let (size_bytes, reservation) = (self.size_bytes, self.reservation);
         Ok(Content { etag: String::new(), checksum: None, nonce: 0, size_bytes, inline, reservation })
+    }
+
+    /// Waits for the tenant's rates. An object of a known size that cannot fit is refused at its first byte.
+    async fn count(&mut self, operations: u64, bytes: u64) -> Result<()> {
+        let Some((account, upload)) = &mut self.counted else { return Ok(()) };
+        account.wait(Cost { operations, bytes, growth_bytes: bytes }).await;
+        upload.add(bytes);
+        account.check_room(self.expected_bytes.unwrap_or(0).saturating_sub(self.size_bytes))
     }
 
     async fn write(&mut self, mut pages: Bytes) -> Result<()> {

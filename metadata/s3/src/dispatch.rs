@@ -3,7 +3,6 @@
 //! CORS, the URL for health checks and the reply of a long copy are made here, because s3s has no place for them.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,18 +18,17 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{Body, HttpResponse, S3Error, S3Result};
 use tokio::time::timeout;
 use xsan_meta_gateway::Gateway;
-use xsan_protocol::error::Code;
 use xsan_trust::audit::Audit;
-use xsan_trust::{Peer, Proof};
 
 use crate::access::Access;
+use crate::audit::{claimed_key, record};
 use crate::calls::Calls;
 use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
 use crate::memory::{self, Budget, Memory};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
 use crate::request::verified::{self, Probe};
-use crate::request::{Client, Exchange, Signer, body, header};
+use crate::request::{Client, Exchange, body, header};
 use crate::{Options, cors, error, form, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
@@ -84,6 +82,8 @@ impl Dispatcher {
         let (mut head, incoming) = request.into_parts();
         let body = body::guard(incoming, &head.headers, &exchange);
         let (audit, method, uri) = (self.audit.clone(), head.method.clone(), head.uri.clone());
+        let (dispatcher, authorization) = (Arc::clone(&self), head.headers.get("authorization").cloned());
+        let claimed = || claimed_key(&dispatcher.gateway.link().catalog(), authorization.as_ref(), &uri);
         let mut reply = if let Some(reply) = self.health(&head).or_else(|| wrong_region(&head)) {
             reply
         } else if head.method == Method::OPTIONS {
@@ -101,7 +101,13 @@ impl Dispatcher {
             reply.headers_mut().extend(cors_headers.unwrap_or_default());
             reply
         };
-        record(&audit, (&method, uri.path(), exchange.client.address), exchange.signer.get(), reply.status());
+        record(
+            &audit,
+            (&method, uri.path(), exchange.client.address),
+            exchange.signer.get(),
+            claimed,
+            reply.status(),
+        );
         // s3s answers a HEAD of a range with 200.
         if reply.status() == StatusCode::OK && reply.headers().contains_key(CONTENT_RANGE) {
             *reply.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -201,32 +207,6 @@ fn wrong_region(head: &Parts) -> Option<HttpResponse> {
     reply.headers_mut().insert(CONTENT_TYPE, XML);
     wire::set(reply.headers_mut(), "x-amz-bucket-region", wire::DEFAULT_REGION);
     Some(reply)
-}
-
-/// Records a refusal, or a change of a bucket itself or of rights. The query is left out, because it may have a signature.
-fn record(
-    audit: &Audit,
-    (method, path, from): (&Method, &str, Option<IpAddr>),
-    signer: Option<&Signer>,
-    status: StatusCode,
-) {
-    let is_change = signer.is_some_and(|signer| signer.is_audited);
-    if !is_change && status != StatusCode::FORBIDDEN {
-        return;
-    }
-    let mut caller = Peer { address: from, proof: Proof::None, via: None }.caller(&Default::default());
-    let (call, request) = match signer {
-        Some(Signer { key: Some(key), call, bucket, .. }) => {
-            caller.who = format!("key {key}");
-            (&call[..], format!("bucket: {bucket:?}"))
-        }
-        _ => ("S3", format!("{method} {path}")),
-    };
-    match status {
-        StatusCode::FORBIDDEN => audit.refusal(&caller, call, &request, Code::Denied),
-        _ if status.is_success() => audit.change(&caller, call, &request, "ok".to_owned()),
-        _ => audit.change(&caller, call, &request, status.to_string()),
-    }
 }
 
 /// s3s writes a carriage return as it is. An XML parser turns that into a line feed, and so reports another key.

@@ -37,7 +37,9 @@ pub fn from_refusal(refusal: Refusal) -> S3Error {
         Code::TooFewNodes => S3ErrorCode::InvalidRequest,
         Code::Unsupported | Code::UpgradeUnfinished => S3ErrorCode::NotImplemented,
         Code::ObjectLocked | Code::Denied | Code::Standby => S3ErrorCode::AccessDenied,
-        Code::BucketFull => return custom("QuotaExceeded", StatusCode::FORBIDDEN, message),
+        Code::BucketFull | Code::TenantFull => {
+            return custom("QuotaExceeded", StatusCode::FORBIDDEN, message);
+        }
         Code::ClusterFull => S3ErrorCode::TooManyBuckets,
         Code::Busy => S3ErrorCode::SlowDown,
         Code::StorageFull => {

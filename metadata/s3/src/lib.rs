@@ -13,6 +13,7 @@
 mod access;
 mod acl;
 mod attributes;
+mod audit;
 mod calls;
 mod checksum;
 mod conditions;

@@ -35,7 +35,7 @@ impl From<Refusal> for Error {
             Code::IsADirectory => libc::EISDIR,
             Code::DirectoryNotEmpty => libc::ENOTEMPTY,
             Code::FileStale => libc::ESTALE,
-            Code::QuotaExceeded => libc::EDQUOT,
+            Code::QuotaExceeded | Code::TenantFull => libc::EDQUOT,
             Code::QuotaCrossed => libc::EXDEV,
             Code::NameTooLong => libc::ENAMETOOLONG,
             Code::AttributeNotFound => libc::ENODATA,

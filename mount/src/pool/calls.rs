@@ -23,7 +23,7 @@ fn errno(object: &str, error: &ClientError) -> Errno {
         Code::VolumeNotFound | Code::NotFound => libc::ENOENT,
         Code::VolumeAttached | Code::HasSnapshots | Code::HasClones | Code::Busy => libc::EBUSY,
         Code::TaskRunning | Code::VolumeIncomplete | Code::VolumeErasing => libc::EBUSY,
-        Code::PoolFull | Code::StorageFull => libc::ENOSPC,
+        Code::PoolFull | Code::TenantFull | Code::StorageFull => libc::ENOSPC,
         Code::InvalidArgument => libc::EINVAL,
         Code::TooManyLocks => libc::ENOLCK,
         _ => libc::EIO,

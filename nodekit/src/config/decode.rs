@@ -117,6 +117,11 @@ fn storage(mut fields: Fields, storage: &mut Storage) -> Result<(), FieldError> 
             fields.wrong("key_fingerprint", "must be the 64 digits that sha256sum prints for the key")
         );
     }
+    if fields.off("smart_command") {
+        storage.smart_command = None;
+    } else if let Some(command) = fields.text("smart_command")? {
+        storage.smart_command = Some(command).filter(|command| !command.trim().is_empty());
+    }
     fields.boolean("discard", &mut storage.discard)?;
     fields.milliseconds("compress_after", 1_000..=30 * 86_400_000, &mut storage.compress_after)?;
     fields.end()

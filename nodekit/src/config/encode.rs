@@ -67,6 +67,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if let Some(fingerprint) = &storage.key_fingerprint {
         file["storage"]["key_fingerprint"] = json!(fingerprint);
     }
+    if storage.smart_command != defaults.smart_command {
+        file["storage"]["smart_command"] = storage.smart_command.as_deref().unwrap_or("off").into();
+    }
     if storage.discard != defaults.discard {
         file["storage"]["discard"] = storage.discard.into();
     }

@@ -61,6 +61,19 @@ impl Demand {
     }
 }
 
+/// The fair rate for a node that wants more than it gets, given the use of the `others`.
+pub fn fair_rate(mut available: f64, others: &[Use]) -> f64 {
+    let mut satisfied: Vec<u64> =
+        others.iter().filter(|one| !one.wants_more).map(|one| one.per_second).collect();
+    satisfied.sort_unstable();
+    let mut nodes = others.len() as f64 + 1.0;
+    for used in satisfied {
+        available -= (used as f64).min(available / nodes);
+        nodes -= 1.0;
+    }
+    available / nodes
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -251,6 +251,13 @@ impl Node {
         command
     }
 
+    /// Lets a command run in the network of this node's host.
+    pub fn confine(&self, command: &mut Command) {
+        if let Some(namespace) = &self.namespace {
+            namespace.confine(command);
+        }
+    }
+
     /// Makes later starts use the programs in `directory`.
     pub fn use_programs(&mut self, directory: PathBuf) {
         self.programs = directory;
@@ -323,9 +330,7 @@ impl Node {
         assert!(self.running.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        if let Some(namespace) = &self.namespace {
-            namespace.confine(&mut command);
-        }
+        self.confine(&mut command);
         if self.forbids_io_uring {
             seccomp::forbid_io_uring(&mut command);
         }

@@ -56,6 +56,7 @@ impl Mount {
             .arg(&directory)
             .arg("--data-dir")
             .arg(&cluster.node(index).data_dir);
+        cluster.node(index).confine(&mut command);
         let below = fs::metadata(&directory)?.dev();
         let mut mount =
             Self { server: Running::start(command.stderr(log))?, directory, name: name.to_owned() };

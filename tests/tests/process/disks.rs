@@ -13,6 +13,7 @@ use xsan_tests::faults::rot;
 use xsan_tests::load::writer::{Work, Writer};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
+use xsan_tests::support::{http, prometheus};
 
 const BYTES: usize = 16 << 20;
 const DEVICES: [&str; 3] = ["ssd", "a", "b"];
@@ -253,4 +254,75 @@ fn a_node_finds_its_cluster_without_an_address() -> Result<()> {
         heard.iter().filter(|beacon| beacon["cluster_id"] == name).map(|beacon| beacon["address"].clone());
     ensure!(Vec::from_iter(own) == [0, 1].map(|index| cluster.node(index).control.to_string()), "{heard:?}");
     cluster.stop()
+}
+
+/// One disk, and a stand-in for smartctl that prints the file beside each device.
+fn watched_host(config: &mut Value, data_dir: &Path) {
+    let is_failing = data_dir.to_string_lossy().ends_with('2');
+    let log = json!({ "critical_warning": u8::from(is_failing), "percentage_used": 41, "media_errors": 3 });
+    let answer = json!({
+        "model_name": "Example 2TB", "serial_number": "S-17", "temperature": { "current": 38 },
+        "smart_status": { "passed": !is_failing }, "nvme_smart_health_information_log": log,
+    });
+    fs::write(data_dir.with_extension("old.json"), answer.to_string()).expect("the directory has room");
+    let device =
+        json!({ "path": empty_device(data_dir.with_extension("old")), "type": "ssd", "role": "capacity" });
+    config["storage"] = json!({ "devices": [device], "smart_command": "cat \"$XSAN_DEVICE.json\"; :" });
+}
+
+#[test]
+fn a_disk_that_announces_its_failure_is_reported_and_replaced() -> Result<()> {
+    let cluster = Cluster::start_with(3, NodeOptions { configure: watched_host, ..NodeOptions::default() })?;
+    cluster.create_volume("vm", "16MiB", 3)?;
+    let content = cluster.fill(0, "vm", BYTES, 1)?;
+    cluster.wait_finding("DISK_FAILING", "S-17", true)?;
+    let listed = cluster.run("device list node-002")?;
+    ensure!(
+        ["Example 2TB", "41 %", "38 °C", "spare capacity"].iter().all(|text| listed.contains(text)),
+        "{listed}"
+    );
+
+    // Regression: promtool refused the help of each counter.
+    let metrics = cluster.directory().join("metrics");
+    cluster.run("quota set vm --used 1GiB")?;
+    for node in cluster
+        .wait_status("the pages", SETTLE_DEADLINE, |all| {
+            all.nodes.iter().all(|one| !one.page.is_empty() && !one.disks.is_empty())
+        })?
+        .nodes
+    {
+        let text = http::get(&format!("{}metrics", node.page))?;
+        ensure!(text.contains("xsan_disk_wear_percent{"), "{text}");
+        fs::write(&metrics, text)?;
+        let checked = Command::new(prometheus::program("promtool"))
+            .args(["check", "metrics"])
+            .stdin(File::open(&metrics)?)
+            .output()?;
+        ensure!(checked.status.success(), "{checked:?}");
+    }
+
+    let data_dir = &cluster.node(1).data_dir;
+    let [old, new] = [data_dir.with_extension("old"), empty_device(data_dir.with_extension("new"))]
+        .map(|path| path.display().to_string());
+    let devices = || cluster.cli_json(&["device", "list", "node-002"]);
+    let replace = |new: &str, option| {
+        cluster.cli(&["device", "replace", "node-002", &old, new, "--type", "ssd", "--yes", option])
+    };
+    cluster
+        .cli(&["device", "remove", "node-002", &old, "--yes"])?
+        .refused_with(&[Code::DeviceNeeded], &[])?;
+    replace(&old, "--wait")?.refused_with(&[Code::InvalidArgument], &["old device"])?;
+    ensure!(replace(&new, "--dry-run")?.succeeded()?.stdout.contains("accepted") && devices()?[1].is_null());
+    replace(&new, "--json")?.succeeded()?;
+    let task = cluster.cli_json(&["task", "list"])?[0]["id"].take();
+    cluster.cli(&["task", "cancel", task.as_str().unwrap_or_default(), "--yes"])?.succeeded()?;
+    cluster.wait_status("the cancellation", SETTLE_DEADLINE, |all| {
+        all.nodes[1].stores.iter().filter(|store| !store.leaving).count() == 2
+    })?;
+    replace(&new, "--json")?.succeeded()?;
+    cluster.wait_status("the drain", 2 * RESYNC_DEADLINE, |all| all.nodes[1].stores.len() == 1)?;
+    cluster.wait_finding("DISK_FAILING", "S-17", false)?;
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
+    ensure!(devices()?[0]["device"] == new && cluster.content(1, "vm", BYTES)? == content);
+    Ok(())
 }

@@ -10,6 +10,7 @@ use xsan_tests::cluster::sites::Sites;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::switch::Ports;
 use xsan_tests::guests::hypervisor::Hypervisor;
+use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::load::nvme::{Controller, Identity, gateway};
 use xsan_tests::support::random::Random;
@@ -181,10 +182,14 @@ fn file_systems_and_object_stores_fail_over_and_return() {
     ok(b, "bucket create later --store site-a.default");
     sites.sync(1, "shared").unwrap();
     put(b, "lost");
+    let mount = Mount::start(b, 0, "home").unwrap();
     ok(a, "mirror promote shared --force --yes");
     assert_holds(a, &["one", "two", "three"]);
     assert!(!ok(a, "file ls home:/").contains("lost") && !ok(a, "object list later").contains("one"));
     put(a, "four");
+    // Regression: the mount ended, so its programs wrote to the directory below it.
+    assert!(fs::write(mount.path("late"), "data").is_err());
+    drop(mount);
     in_the_end(b, "mirror rejoin shared");
     sites.sync(0, "shared").unwrap();
     ok(b, "mirror promote shared");
@@ -224,10 +229,10 @@ fn a_pool_arrives_with_its_later_files_while_a_node_of_each_site_is_dead() {
     let host = Hypervisor::start(&sites.clusters[0]).unwrap();
     let add_file = |sites: &Sites, file: &str, seed| {
         host.libvirt.virsh(&["vol-create-as", "xsan-pool", file, "16M"]).unwrap();
-        sites.clusters[0].fill(0, &format!("xsan-pool/{file}"), 12 * MIB, seed).unwrap()
+        sites.clusters[0].fill(0, &format!("xsan-pool/{file}"), 6 * MIB, seed).unwrap()
     };
     let first = add_file(&sites, "first.img", 1);
-    ok(&sites.clusters[0], "mirror create vms --pool xsan-pool --to site-b --every 1h --rate 1MiB");
+    ok(&sites.clusters[0], "mirror create vms --pool xsan-pool --to site-b --every 1h --rate 500KiB");
     sites.wait_mirror(1, "vms", |status| status["percent"].as_u64().is_some_and(|done| done > 0)).unwrap();
     sites.clusters[0].kill_node(1).unwrap();
     sites.clusters[1].kill_node(2).unwrap();
@@ -254,6 +259,7 @@ fn a_silent_peer_delays_only_the_hosts_of_mirrored_volumes() {
     assert!(ok(a, "peer list").contains("answers in"));
     sites.close(Ports::Objects);
     assert!(ok(a, "peer list").contains("not at port 9001"));
+    refused(&sites.clusters[1], "mirror promote vm", Code::MirrorRefused, "port 9001");
 
     sites.cut();
     sites.clusters[0].kill_all().and_then(|()| sites.clusters[0].restart(0)).unwrap();

@@ -159,9 +159,15 @@ fn qemu_nbdinfo_and_boto3_use_the_exported_files_also_after_rotations() {
     wait_for_text(&output, "read failed");
     assert!(!put.wait(SETTLE_DEADLINE).unwrap().success());
     assert!(boto3(&keys).stderr.contains("InvalidAccessKeyId"));
+    assert!(cluster.cli_as("web", &["volume", "list"]).unwrap().succeeded().is_err());
     let audit = ask(&cluster, "audit --limit 1000");
-    for words in [["web", "CreateVolume", "web-1"], ["admin", "DeleteUser", "ok"], ["web", "Denied", "other"]]
-    {
+    for words in [
+        ["web", "CreateVolume", "web-1"],
+        ["admin", "DeleteUser", "ok"],
+        ["web", "Denied", "other"],
+        ["deleted key", "web-key", "Denied"],
+        ["deleted user", "web", "ListVolumes"],
+    ] {
         assert!(
             audit.lines().any(|line| words.iter().all(|word| line.contains(word))),
             "{words:?} in {audit}"

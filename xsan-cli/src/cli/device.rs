@@ -1,4 +1,6 @@
-//! `xsan-cli device`: lists, adds, removes and rekeys the devices of running nodes.
+//! `xsan-cli device`: lists, adds, removes, replaces and rekeys the devices of running nodes.
+
+mod show;
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -15,14 +17,13 @@ use xsan_nodekit::size::Amount;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{
-    self, AddDevice, ChangeDeviceReply, NodePlan, NodeStatus, RekeyDevices, RemoveDevice,
+    self, AddDevice, ChangeDeviceReply, NodePlan, NodeStatus, RekeyDevices, RemoveDevice, ReplaceDevice,
 };
 
 use super::confirm;
-use super::node::show::{moves, roles, space_risk, store_state};
+use super::node::show::{moves, roles, space_risk};
 use crate::failure::{About, Failure, Shown};
-use crate::text::Column::{Number, Text};
-use crate::text::{count, facts, join, percent, table, yes_or_no};
+use crate::text::{count, facts, join};
 
 /// Time between two checks of a removal.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,6 +49,19 @@ pub enum DeviceCommand {
         after_help = "Examples:\n  xsan-cli device remove node-002 /dev/sdb --dry-run\n  xsan-cli device remove node-002 /dev/sdb --wait"
     )]
     Remove(RemoveOptions),
+    /// Add a new device, move the replicas off an old one, and then erase and release that
+    #[command(
+        after_help = "Examples:\n  xsan-cli device replace node-002 /dev/sdb /dev/sdc --dry-run\n  xsan-cli device replace node-002 /dev/sdb /dev/sdc --wait"
+    )]
+    Replace {
+        #[command(flatten)]
+        old: RemoveOptions,
+        /// Path of the new device. It must be empty, or have been added already
+        new: String,
+        /// Kind of the new device [default: as the kernel reports it]
+        #[arg(long = "type", value_enum, ignore_case = true)]
+        kind: Option<Kind>,
+    },
     /// Protect the encrypted devices with the first key that storage.key_command prints now
     #[command(
         after_help = "Examples:\n  xsan-cli device rekey\n  xsan-cli device rekey node-002\n\nIt rewrites no data."
@@ -85,7 +99,7 @@ pub struct AddOptions {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Kind {
+pub enum Kind {
     #[value(alias = "nvme")]
     Ssd,
     Hdd,
@@ -118,10 +132,18 @@ pub async fn run(client: &ControlClient, command: DeviceCommand, as_json: bool) 
     Ok(match command {
         DeviceCommand::List { node } => {
             let nodes = nodes(client, node).await?;
-            if as_json { json(Vec::from_iter(nodes.iter().flat_map(DeviceView::of))) } else { list(&nodes) }
+            if as_json {
+                json(Vec::from_iter(nodes.iter().flat_map(DeviceView::of)))
+            } else {
+                show::list(&nodes)
+            }
         }
         DeviceCommand::Add(options) => add(client, options, as_json).await?,
-        DeviceCommand::Remove(options) => return remove(client, options, as_json).await,
+        DeviceCommand::Remove(options) => return remove(client, options, None, as_json).await,
+        DeviceCommand::Replace { old, new, kind } => {
+            let new = AddDevice { path: new, media: media(kind).into(), ..AddDevice::default() };
+            return remove(client, old, Some(new), as_json).await;
+        }
         DeviceCommand::Rekey { node } => return rekey(client, node, as_json).await,
     }
     .into())
@@ -142,83 +164,17 @@ async fn change(client: &ControlClient, node: &str, change: Change) -> Result<Ch
     client.with_timeout_at_least(CHANGE_WAIT).change_device(node, change).await.about("node", node)
 }
 
-fn list(nodes: &[NodeStatus]) -> String {
-    let (mut rows, mut problems) = (Vec::new(), String::new());
-    for status in nodes {
-        let if_known = |text: String| if status.used_bytes.is_some() { text } else { "?".into() };
-        for store in &status.stores {
-            let read_cache = format!(
-                "{} of {}",
-                percent(store.read_cache_used_bytes, store.read_cache_bytes),
-                Amount(store.read_cache_bytes)
-            );
-            rows.push(vec![
-                name(status).into(),
-                store.device.clone(),
-                store.media.clone(),
-                "capacity".into(),
-                if store.failed { "failed".into() } else { if_known(store_state(store).into()) },
-                Amount(store.capacity_bytes).to_string(),
-                if_known(Amount(store.used_bytes).to_string()),
-                if_known(Amount(store.saved_bytes).to_string()),
-                if store.id == 0 { "?" } else { yes_or_no(store.encrypted) }.into(),
-                if_known(if store.cache_device.is_empty() {
-                    "own".into()
-                } else {
-                    store.cache_device.clone()
-                }),
-                if_known(if store.read_cache_bytes == 0 { "-".into() } else { read_cache }),
-            ]);
-        }
-        for cache in &status.caches {
-            let state = if cache.problem.is_empty() { "ok" } else { "failed" };
-            let row = [
-                name(status),
-                &cache.device,
-                &cache.media,
-                "cache",
-                state,
-                &Amount(cache.size_bytes).to_string(),
-                "-",
-                "-",
-                yes_or_no(cache.encrypted),
-            ]
-            .map(String::from);
-            let journals = format!("{} used, {} free", cache.journals, cache.free_journals);
-            rows.push(
-                row.into_iter().chain([journals, Amount(cache.read_cache_bytes).to_string()]).collect(),
-            );
-        }
-        let stores = status.stores.iter().map(|store| (&store.device, &store.problem));
-        let all = stores.chain(status.caches.iter().map(|cache| (&cache.device, &cache.problem)));
-        for (device, problem) in all.filter(|(_, problem)| !problem.is_empty()) {
-            problems += &format!("\n{} {device}: {problem}", name(status));
-        }
+const fn media(kind: Option<Kind>) -> proto::Media {
+    match kind {
+        None => proto::Media::Any,
+        Some(Kind::Ssd) => proto::Media::Ssd,
+        Some(Kind::Hdd) => proto::Media::Hdd,
     }
-    let columns = [
-        Text("NODE"),
-        Text("DEVICE"),
-        Text("TYPE"),
-        Text("ROLE"),
-        Text("STATE"),
-        Number("SIZE"),
-        Number("USED"),
-        Number("SAVED"),
-        Text("ENCRYPTED"),
-        Text("JOURNAL"),
-        Text("READ CACHE"),
-    ];
-    table(&columns, rows) + if problems.is_empty() { "" } else { "\n" } + &problems
 }
 
 async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
     let AddOptions { place: Place { node, path }, kind, role, force_format, yes } = options;
-    let media = match kind {
-        None => proto::Media::Any,
-        Some(Kind::Ssd) => proto::Media::Ssd,
-        Some(Kind::Hdd) => proto::Media::Hdd,
-    };
-    let add = AddDevice { path, media: media.into(), is_cache: role == Role::Cache, force_format };
+    let add = AddDevice { path, media: media(kind).into(), is_cache: role == Role::Cache, force_format };
     // Without force, the node names the content of a device that is not empty, and leaves it alone.
     let asks = force_format && !yes && io::stdin().is_terminal();
     let first = AddDevice { force_format: force_format && !asks, ..add.clone() };
@@ -256,9 +212,21 @@ fn risk(plan: &NodePlan) -> String {
     }
 }
 
-async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -> Result<Shown, Failure> {
+/// With `new`, it is a replacement.
+async fn remove(
+    client: &ControlClient,
+    options: RemoveOptions,
+    new: Option<AddDevice>,
+    as_json: bool,
+) -> Result<Shown, Failure> {
     let RemoveOptions { place: Place { node, path }, dry_run, wait, yes } = options;
-    let trial = change(client, &node, Change::Remove(RemoveDevice { path, dry_run: true })).await?;
+    let request = |path, dry_run| match new.clone() {
+        None => Change::Remove(RemoveDevice { path, dry_run }),
+        new => Change::Replace(ReplaceDevice { old: path, new, dry_run }),
+    };
+    let trial = change(client, &node, request(path, true)).await?;
+    let instead =
+        trial.successor.map(|new| format!(", for {} ({})", new.device, new.media)).unwrap_or_default();
     let (path, plan) = (trial.path, trial.plan.unwrap_or_default());
     let risk = risk(&plan);
     let shown = |text: String, is_dry_run| {
@@ -273,7 +241,7 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
             format!("would be refused, error {}: {}", refusal.code, refusal.message)
         });
         let lines = [
-            ("Device", format!("{path} of node {node}")),
+            ("Device", format!("{path} of node {node}{instead}")),
             ("Groups", roles(&plan)),
             ("Moves", moves(&plan)),
             ("Risk", risk),
@@ -288,17 +256,17 @@ async fn remove(client: &ControlClient, options: RemoveOptions, as_json: bool) -
     if let Some(refusal) = plan.refusal.clone().and_then(Refusal::from_detail) {
         return Err(ClientError::Refused(refusal).into());
     }
-    if !yes && !confirm(&format!("Risk: {risk}\nRemove and erase {path} of node {node} ({})?", moves(&plan)))?
+    if !yes
+        && !confirm(&format!(
+            "Risk: {risk}\nRemove and erase {path} of node {node}{instead} ({})?",
+            moves(&plan)
+        ))?
     {
         return Err(Failure::NotConfirmed);
     }
-    let has_store =
-        change(client, &node, Change::Remove(RemoveDevice { path: path.clone(), dry_run: false }))
-            .await?
-            .plan
-            .is_some();
+    let has_store = change(client, &node, request(path.clone(), false)).await?.plan.is_some();
     let outcome = match has_store {
-        true if !wait => format!("is leaving: {}; xsan-cli device list shows the progress", moves(&plan)),
+        true if !wait => format!("is leaving: {}; xsan-cli task list shows the progress", moves(&plan)),
         true => wait_for_removal(client, &node, &path).await.map(|()| "is removed".to_owned())?,
         false => "is removed".to_owned(),
     };

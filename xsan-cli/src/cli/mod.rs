@@ -36,6 +36,7 @@ mod peer;
 mod policy;
 mod progress;
 mod properties;
+mod quota;
 mod schedule;
 mod scrub;
 mod secret;
@@ -157,6 +158,11 @@ pub enum Command {
     Backup {
         #[command(subcommand)]
         command: backup::BackupCommand,
+    },
+    /// Limit the space, the names and the speed of tenants
+    Quota {
+        #[command(subcommand)]
+        command: quota::QuotaCommand,
     },
     /// Add, show and delete peers, which are other clusters that keep mirrors
     Peer {
@@ -322,6 +328,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Vm { command } => vm::run(client, command, as_json).await?,
         Command::Stats { command } => stats::run(client, command, as_json).await?,
         Command::Backup { command } => return backup::run(client, command, as_json).await,
+        Command::Quota { command } => quota::run(client, command, as_json).await?,
         Command::Peer { command } => peer::run(client, command, as_json).await?,
         Command::Mirror { command } => return mirror::run(client, command, as_json).await,
         Command::Top(options) => top::run(client, options, as_json).await?,

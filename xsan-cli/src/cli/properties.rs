@@ -136,12 +136,12 @@ pub fn volume_size(text: &str) -> Result<Size, VolumeSizeError> {
 pub struct CountError;
 
 /// Parses a number, or the word `off`, which means zero.
-fn count_or_off(text: &str) -> Result<u64, CountError> {
+pub fn count_or_off(text: &str) -> Result<u64, CountError> {
     if text.eq_ignore_ascii_case("off") { Ok(0) } else { text.trim().parse().map_err(|_| CountError) }
 }
 
 /// Parses a rate in bytes per second, or the word `off`, which means zero.
-fn rate_or_off(text: &str) -> Result<u64, size::SizeError> {
+pub fn rate_or_off(text: &str) -> Result<u64, size::SizeError> {
     if text.eq_ignore_ascii_case("off") { Ok(0) } else { rate(text) }
 }
 

@@ -1,5 +1,6 @@
 //! `xsan-cli user`: the users of a secure cluster, and their files of credentials.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -11,6 +12,7 @@ use xsan_client::view::security::UserView;
 use xsan_client::{ControlClient, Credentials};
 use xsan_protocol::proto::{self, Rights, Role};
 use xsan_protocol::roster::UID_DEFAULT;
+use xsan_protocol::roster::prefixes_overlap;
 use xsan_trust::write_private;
 
 use super::{has_user, require};
@@ -105,6 +107,15 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
             (rights.gid, rights.groups) =
                 gid.split_first().map_or((rights.uid, Vec::new()), |(own, rest)| (*own, rest.to_vec()));
             check_writable(&out, |_| false)?;
+            if !rights.prefix.is_empty() {
+                // The creation reports a failure better.
+                let users = client.list_users().await.unwrap_or_default().users;
+                let others =
+                    BTreeSet::from_iter(users.into_iter().filter_map(|user| Some(user.rights?.prefix)));
+                for other in others.iter().filter(|other| prefixes_overlap(&rights.prefix, other)) {
+                    super::quota::warn_of_overlap(&rights.prefix, other);
+                }
+            }
             let credentials = client.create_user(&name, rights).await.about("user", &name)?;
             save_secret(&out, &credentials.to_text())?;
             let out = out.display().to_string();

@@ -291,6 +291,10 @@ pub enum StateError {
     PeerTokenInvalid,
     #[error("mirror {name} does not exist; xsan-cli mirror list shows the mirrors")]
     MirrorNotFound { name: String },
+    #[error("the prefix {prefix} has no quota; xsan-cli quota list shows the quotas")]
+    QuotaNotFound { prefix: String },
+    #[error("the quota of {prefix} allows {max} {what}, and this would make {needed}")]
+    QuotaExceeded { prefix: String, what: &'static str, needed: u64, max: u64 },
     #[error("mirror {name}: {problem}")]
     MirrorRefused { name: String, problem: String },
     #[error("mirror {name} is taking or copying a point, or has just changed its term")]
@@ -369,6 +373,7 @@ impl StateError {
             Self::CatalogFull { .. } => Code::ClusterFull,
             Self::PeerNotFound { .. }
             | Self::MirrorNotFound { .. }
+            | Self::QuotaNotFound { .. }
             | Self::ObjectStoreNotFound { .. }
             | Self::ScheduleNotFound { .. } => Code::NotFound,
             Self::PeerTokenInvalid => Code::PeerTokenInvalid,
@@ -376,6 +381,7 @@ impl StateError {
             Self::MirrorBusy { .. } => Code::Busy,
             Self::Standby { .. } => Code::Standby,
             Self::Mirrored { .. } => Code::Mirrored,
+            Self::QuotaExceeded { .. } => Code::TenantFull,
             Self::NotSecure => Code::ClusterOpen,
             Self::Securing | Self::AuthorityChanged => Code::SecuringUnfinished,
             Self::NotInvited { .. } => Code::TokenInvalid,
@@ -458,6 +464,7 @@ impl StateError {
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::NotInvited { name } => format!("node {name}"),
+            Self::QuotaNotFound { prefix } | Self::QuotaExceeded { prefix, .. } => format!("quota {prefix}"),
             Self::PeerNotFound { name } => format!("peer {name}"),
             Self::MirrorNotFound { name } | Self::MirrorRefused { name, .. } | Self::MirrorBusy { name } => {
                 format!("mirror {name}")

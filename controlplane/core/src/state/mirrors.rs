@@ -210,16 +210,25 @@ impl ClusterState {
     }
 
     fn take_step(&mut self, edit: &mut Edit, step: &Step) -> Result {
-        // The first of these follows each rejoin. The others lead to the deletion of its snapshots.
-        if matches!(
-            step,
+        match step {
+            // The first of these follows each rejoin. The others lead to the deletion of its snapshots.
             Step::Stabilize(_)
-                | Step::Forget(_)
-                | Step::Delete(_)
-                | Step::BeginTransfer(_)
-                | Step::ForcePromotion(_)
-        ) {
-            self.save_diverged_locks(edit)?;
+            | Step::Forget(_)
+            | Step::Delete(_)
+            | Step::BeginTransfer(_)
+            | Step::Remove(_) => self.save_diverged_locks(edit)?,
+            // A lack of room for the copies must not stop a failover. The point then stays.
+            Step::ForcePromotion(_) => {
+                let mut trial = Edit {
+                    mirror: edit.mirror.clone(),
+                    command: edit.command,
+                    touched: &mut Touched::default(),
+                };
+                if self.clone().save_diverged_locks(&mut trial).is_ok() {
+                    self.save_diverged_locks(edit)?;
+                }
+            }
+            _ => {}
         }
         let mirror = &mut edit.mirror;
         match step {

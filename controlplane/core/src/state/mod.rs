@@ -24,6 +24,7 @@ pub mod distrust;
 pub mod error;
 mod feature;
 pub mod file_snapshots;
+mod former_keys;
 mod group;
 mod group_count;
 pub mod holds;
@@ -43,6 +44,7 @@ mod node;
 mod nvme;
 pub mod policy;
 mod pools;
+pub mod quotas;
 mod recovery;
 mod reseed;
 mod roster;
@@ -325,8 +327,10 @@ impl ClusterState {
         // No record has these, so a node that restarts would apply the next command differently.
         assert!(self.avoided.is_empty(), "`on_live_nodes` has cleared the avoided nodes");
         assert!(!self.tasks.is_acting(), "`in_task` has ended its task's turn");
+        let result = result.and_then(|reply| self.check_quotas(&before, command, &touched).map(|()| reply));
         match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
             Ok(mut reply) => {
+                self.note_former_keys(&before, &mut touched);
                 self.publish_paths(&mut touched);
                 self.publish_cold_after(&mut touched);
                 self.publish_ended_compression(&before, &mut touched);

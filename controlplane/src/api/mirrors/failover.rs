@@ -132,7 +132,10 @@ async fn hand_over(
         (MirrorRole::Standby, MirrorRole::Primary) if !mirror.own_problem().is_empty() => {
             format!("the last point could not be stored: {}", mirror.own_problem())
         }
-        (MirrorRole::Standby, MirrorRole::Primary) => String::new(),
+        (MirrorRole::Standby, MirrorRole::Primary) => {
+            let site = state.peer(peer)?;
+            link.check_data_ports(site, &site.nodes).await.err().map(|error| error.to_string()).unwrap_or_default()
+        }
         (_, role) => format!("{peer} is {}, and sends no last point; give --force", role.name()),
     };
     if !problem.is_empty() {
@@ -191,9 +194,15 @@ pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<R
     let state = context.handle.state();
     let mirror = state.mirror(name)?;
     let common = state.common_point(mirror).map(|common| point(&state, common, unix_ms()));
+    let members = volumes(mirror);
+    let locked =
+        state.catalog().stores.iter().filter(|store| store.has_locks && members.contains(&store.data_volume));
+    let locked_stores = Vec::from_iter(
+        locked.filter(|_| mirror.role() == MirrorRole::Diverged).map(|store| store.name.clone()),
+    );
     if request.dry_run {
         try_step(context, &state, (mirror.id, mirror.term), Step::Rejoin(true))?;
-        return Ok(RejoinMirrorReply { mirror: Some(status_of(&state, name)?), common });
+        return Ok(RejoinMirrorReply { mirror: Some(status_of(&state, name)?), common, locked_stores });
     }
     commit_when_idle(context, (mirror.id, mirror.term), Step::Rejoin(true)).await?;
     let mut states = context.handle.watch_state();
@@ -208,5 +217,5 @@ pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<R
     if status.role() == MirrorRole::Diverged {
         return Err(ApiError::SnapshotLate { name: format!("of mirror {name}") });
     }
-    Ok(RejoinMirrorReply { mirror: Some(status), common })
+    Ok(RejoinMirrorReply { mirror: Some(status), common, locked_stores })
 }

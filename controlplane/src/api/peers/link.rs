@@ -143,7 +143,7 @@ impl PeerLink {
 
     /// Checks that a worker on this node could reach one of the peer's `nodes`. Before their xsan-meta runs, they have no port.
     pub async fn check_data_ports(&self, site: &Site, nodes: &[SiteNode]) -> Result<(), ApiError> {
-        let (mut attempts, mut port) = (FuturesUnordered::new(), None);
+        let (attempts, mut port) = (FuturesUnordered::new(), None);
         for node in nodes.iter().filter(|node| node.data_port != 0) {
             port.get_or_insert(node.data_port);
             for address in node.endpoints(node.data_port).take(ADDRESSES_MAX - attempts.len()) {

@@ -655,6 +655,38 @@ fn mirrors_and_schedules_that_need_an_operator_are_reported() {
     assert_eq!(all, pairs(&["BACKUP_FAILED", "BACKUP_LATE"].map(|code| (code, "backup schedule nightly"))));
 }
 
+#[test]
+fn full_quotas_and_the_warnings_of_disks_are_reported() {
+    let (mut state, mut answers, prefix) = (state(3, 3), answers(3, &[]), "web-".to_owned());
+    let set = proto::SetTenantQuotaRequest {
+        prefix: prefix.clone(),
+        used_bytes_max: Some(9),
+        ..Default::default()
+    };
+    state.apply(&Command::SetQuota(set));
+    state.apply(&Command::MarkQuota(proto::MarkQuota { prefix, used_bytes_max: 9, is_full: true }));
+    let disk = |device: &str| proto::DiskReport {
+        device: device.into(),
+        media_errors: Some(3),
+        ..Default::default()
+    };
+    answers.get_mut(&NodeId(2)).expect("it answers").status.disks = vec![
+        disk("a"),
+        proto::DiskReport { warnings: vec!["worn".into()], ..disk("b") },
+        proto::DiskReport { is_too_hot: true, ..disk("c") },
+    ];
+    let mut all = found(&state, answers);
+    all.sort();
+    assert_eq!(
+        all,
+        pairs(&[
+            ("DISK_FAILING", "device b of node n2"),
+            ("DISK_HOT", "device c of node n2"),
+            ("QUOTA_FULL", "quota web-")
+        ])
+    );
+}
+
 /// A finding that no test provokes might never be reported.
 #[test]
 fn every_finding_occurs_in_some_test() {

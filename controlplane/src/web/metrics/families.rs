@@ -73,6 +73,21 @@ impl Families {
     }
 }
 
+/// Turns OpenMetrics into the older text of Prometheus, in which the family of a counter has the name of its samples.
+pub fn classic(text: &str) -> String {
+    let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
+    for index in 1..lines.len() {
+        let counter = lines[index].strip_prefix("# TYPE ").and_then(|rest| rest.strip_suffix(" counter"));
+        if let Some(name) = counter.map(str::to_owned) {
+            // Its help is the line before.
+            lines[index - 1..=index]
+                .iter_mut()
+                .for_each(|line| *line = line.replacen(&name, &format!("{name}_total"), 1));
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
 impl Sample {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match self {

@@ -11,13 +11,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Limits};
-use xsan_protocol::wire::demand::{Demand, Use};
+use xsan_protocol::wire::demand::{Demand, Use, fair_rate};
 
-use super::{Bucket, WHOLE};
 use crate::gateway::Counters;
 
 /// Older reports do not count. This is more than two of the longest heartbeat intervals.
@@ -106,33 +104,6 @@ impl Excess {
         let available = rate - (self.0 - burst as f64).max(0.0) / REPAY_SECONDS;
         // With half of an equal part, an excess always shrinks, and no client stands still.
         (fair_rate(available, others) / rate).max(0.5 / (others.len() + 1) as f64)
-    }
-}
-
-/// The fair rate for a node that wants more than it gets, given the use of the `others`.
-fn fair_rate(mut available: f64, others: &[Use]) -> f64 {
-    let mut satisfied: Vec<u64> =
-        others.iter().filter(|one| !one.wants_more).map(|one| one.per_second).collect();
-    satisfied.sort_unstable();
-    let mut nodes = others.len() as f64 + 1.0;
-    for used in satisfied {
-        available -= (used as f64).min(available / nodes);
-        nodes -= 1.0;
-    }
-    available / nodes
-}
-
-impl Bucket {
-    /// Returns the use of the last `seconds`, and starts to count again.
-    fn take_use(&self, seconds: f64) -> Use {
-        Use {
-            per_second: (self.used.swap(0, Ordering::Relaxed) as f64 / seconds).round() as u64,
-            wants_more: self.has_waited.swap(false, Ordering::Relaxed),
-        }
-    }
-
-    fn set_part(&self, part: f64) {
-        self.ceded.store(WHOLE - ((part * WHOLE as f64) as u64).clamp(1, WHOLE), Ordering::Relaxed);
     }
 }
 

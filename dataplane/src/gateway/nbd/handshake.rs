@@ -331,9 +331,13 @@ impl<'a, V: Volumes> Handshake<'a, V> {
     }
 }
 
-/// The control process admits the owner of mirrors only to their points.
+/// The control process admits the owners of mirrors only on the Unix socket, and only for a mirror's work.
 fn kind_of(name: &str) -> PeerKind {
-    if split_owner(name).1 == Some(MIRROR_OWNER) { PeerKind::Background } else { PeerKind::Ordinary }
+    match split_owner(name).1.and_then(|owner| owner.strip_prefix(MIRROR_OWNER)) {
+        None => PeerKind::Ordinary,
+        Some("") => PeerKind::Background,
+        Some(_) => PeerKind::Mirror,
+    }
 }
 
 /// Splits the name of an export into the name of the volume and that of its owner: `VOLUME~OWNER`.

@@ -97,7 +97,7 @@ pub fn check(request: &Request, agreed: Agreed, size_bytes: u64) -> Result<Comma
 /// The NBD error that a client gets when its volume fails with `code`.
 pub(super) fn errno(code: Code, writes: bool) -> Errno {
     match code {
-        Code::StorageFull => Errno::NoSpc,
+        Code::StorageFull | Code::TenantFull => Errno::NoSpc,
         Code::OutOfRange if writes => Errno::NoSpc,
         Code::OutOfRange | Code::InvalidArgument => Errno::Inval,
         Code::Unsupported => Errno::NotSup,

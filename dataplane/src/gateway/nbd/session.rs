@@ -297,7 +297,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let checked = context.check(&request);
         if let Ok((command, limits)) = checked
-            && limits != Limits::default()
+            && (limits != Limits::default() || context.attachment.volumes.tenant(context.volume()).is_some())
         {
             context.wait_for_limits(command, request.length).await;
         }
@@ -435,6 +435,7 @@ impl<V: Volumes> Context<V> {
     /// A stopping process finishes its requests without a wait.
     async fn wait_for_limits(&self, command: Command, length: u32) {
         let bytes = match command {
+            _ if !self.client.is_limited() => return,
             Command::Write { .. } | Command::Read { .. } | Command::WriteZeroes { no_hole: true, .. } => {
                 length
             }
@@ -442,7 +443,8 @@ impl<V: Volumes> Context<V> {
             Command::Flush | Command::Cache | Command::BlockStatus { .. } | Command::ListBlocks => return,
         };
         let is_stopping = || self.counters.is_stopping();
-        self.throttle.wait(&self.attachment.volumes, self.volume(), bytes.into(), is_stopping).await;
+        let writes = !matches!(command, Command::Read { .. });
+        self.throttle.wait(&self.attachment.volumes, self.volume(), bytes.into(), writes, is_stopping).await;
     }
 }
 

@@ -198,7 +198,8 @@ impl Queue {
         if namespace.allows(controller.host) < needs {
             return Err(Status::RESERVATION_CONFLICT.into());
         }
-        let has_limits = volume.limits != Limits::default();
+        let has_limits =
+            volume.limits != Limits::default() || self.shared.volumes.tenant(volume.id).is_some();
         Ok(Some(Path {
             token,
             size_bytes: volume.size_bytes,
@@ -269,8 +270,13 @@ impl Queue {
             used.namespace.state().on_change(path.lost_in);
         }
         if let Some(bytes) = bytes.filter(|_| path.has_limits) {
-            let limit =
-                used.throttle.wait(&self.shared.volumes, used.volume, bytes as u64, || self.has_ended());
+            let limit = used.throttle.wait(
+                &self.shared.volumes,
+                used.volume,
+                bytes as u64,
+                needs == Use::Write,
+                || self.has_ended(),
+            );
             monoio::time::timeout(LIMIT_WAIT, limit).await.map_err(|_| Status::REPEAT)?;
             path = self.path(&used, needs).await?;
         }
@@ -440,7 +446,7 @@ impl Queue {
             tracing::warn!(volume, host = self.of_io().host_name, %code, "first failed command of an NVMe queue");
         }
         Stop::Failed(match code {
-            Code::StorageFull => Status::CAPACITY_EXCEEDED,
+            Code::StorageFull | Code::TenantFull => Status::CAPACITY_EXCEEDED,
             Code::OutOfRange => Status::OUT_OF_RANGE,
             Code::VolumeNotFound => Status::INVALID_NAMESPACE,
             _ if writes => Status::WRITE_FAULT,

@@ -86,7 +86,9 @@ impl<V: Volumes> Job<V> {
         if !self.request.is_within(present.size_bytes) || self.request.writes() && export.is_read_only {
             return Err(Failure::Status(Status::IoError));
         }
-        if present.limits != Limits::default() {
+        if present.limits != Limits::default()
+            || self.queue.device.volumes.tenant(self.queue.device.volume).is_some()
+        {
             self.wait_for_limits(operation).await;
         }
         match operation {
@@ -135,7 +137,7 @@ impl<V: Volumes> Job<V> {
         };
         let device = &self.queue.device;
         let is_stopping = || device.counters.is_stopping() || self.queue.client.is_cancelled();
-        device.throttle.wait(&device.volumes, device.volume, bytes, is_stopping).await;
+        device.throttle.wait(&device.volumes, device.volume, bytes, self.request.writes(), is_stopping).await;
     }
 
     fn pieces(&self, offset: u64) -> impl Iterator<Item = Piece> + use<V> {

@@ -35,7 +35,7 @@ fn reported_volumes(control: &Control) -> (Vec<u32>, Vec<String>) {
 fn the_space_of_all_stores_is_sent_after_a_change_and_after_a_reconnect() {
     let link = LinkSender::default();
     link.open();
-    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
+    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default(), Arc::default());
     let store = |store, used_bytes| proto::StoreSpace { store, used_bytes, ..Default::default() };
     let sent_space = |control: &mut Control, parts: [Vec<proto::StoreSpace>; 2]| -> Vec<Vec<u64>> {
         let Outcome::Ask { number, .. } = control.ask_status() else { panic!("the shards were not asked") };
@@ -62,7 +62,7 @@ fn the_space_of_all_stores_is_sent_after_a_change_and_after_a_reconnect() {
 fn the_hello_with_the_stores_follows_a_status_that_has_them() {
     let link = LinkSender::default();
     link.open();
-    let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
+    let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default(), Arc::default());
     let asked = [control.ask_status(), control.on_message(SHARD, Message::Devices(Box::default()))];
     for outcome in asked {
         let Outcome::Ask { number, .. } = outcome else { panic!("the shards were not asked") };
@@ -78,7 +78,7 @@ fn the_hello_with_the_stores_follows_a_status_that_has_them() {
 fn the_whole_map_is_asked_for_when_a_change_does_not_fit() {
     let link = LinkSender::default();
     link.open();
-    let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default());
+    let mut control = Control::new(link.clone(), 1, "c".into(), Arc::default(), Arc::default());
     let mut change = |base, version| {
         let changed = Some(proto::ClusterMap { version, ..Default::default() });
         let part = proto::MapChange { base, changed, is_last: true, ..Default::default() };
@@ -95,7 +95,7 @@ fn the_whole_map_is_asked_for_when_a_change_does_not_fit() {
 /// The control process counted sessions itself, and its count was wrong after a restart or a broken link.
 #[test]
 fn a_status_lists_the_open_volumes_even_after_the_link_broke() {
-    let mut control = Control::new(LinkSender::default(), 2, "c".into(), Arc::default());
+    let mut control = Control::new(LinkSender::default(), 2, "c".into(), Arc::default(), Arc::default());
     for request in [1, 2] {
         control.opens.insert(request, Open { shard: SHARD, number: request, name: "vm".into() });
     }
@@ -126,7 +126,7 @@ fn a_status_lists_the_open_volumes_even_after_the_link_broke() {
 fn requests_carry_the_pid_and_refusals_their_message() {
     let link = LinkSender::default();
     link.open();
-    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
+    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default(), Arc::default());
     let opener = Opener { pid: 77, ..Opener::default() };
     control.on_message(SHARD, Message::Open { number: 5, name: "vm".into(), opener });
     for number in [6, 7] {
@@ -163,7 +163,7 @@ fn the_usage_of_all_shards_is_added_up() {
 
     let link = LinkSender::default();
     link.open();
-    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default());
+    let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default(), Arc::default());
     let request = LinkMessage { request_id: 9, body: Some(Body::UsageRequest(proto::UsageRequest {})) };
     let Outcome::Messages(asked) = control.on_link(LinkEvent::Message(Box::new(request))) else {
         panic!("no shard was asked")
@@ -180,11 +180,13 @@ fn the_usage_of_all_shards_is_added_up() {
                 number,
                 layers,
                 stored: vec![StoredUsage { lineage: Lineage(7), bytes: 4, saved_bytes: 5, cold_bytes: 1 }],
+                held: vec![(Lineage(7), Layer(1), 3)],
                 groups,
             }),
         );
     }
-    let layers = vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3 }];
+    let layers =
+        vec![proto::LayerUsage { lineage: 7, layer: 1, used_bytes: 6, freed_bytes: 3, held_bytes: 9 }];
     let body = Some(Body::UsageReply(proto::UsageReply {
         layers,
         groups: 7,

@@ -69,7 +69,7 @@ pub struct DeviceManager {
     pub damaged_stores: Vec<map::DamagedStore>,
 }
 
-fn refused<T>(path: &Path, code: Code, content: impl Into<String>) -> Result<T, BootError> {
+pub(super) fn refused<T>(path: &Path, code: Code, content: impl Into<String>) -> Result<T, BootError> {
     Err(BootError::Foreign { path: path.to_owned(), content: content.into(), code })
 }
 
@@ -144,6 +144,11 @@ impl DeviceManager {
         let result = match change {
             Change::Add(add) => self.add(&add),
             Change::Remove(remove) => self.remove(&remove),
+            Change::Replace(replace) => self.replace(replace),
+            Change::Keep(path) if self.listed_as(&path).is_none() => {
+                refused(Path::new(&path), Code::DeviceNotFound, "is removed already")
+            }
+            Change::Keep(path) => self.add(&proto::AddDevice { path, ..Default::default() }),
             Change::CheckKeys(_) => self.set.check_keys().map(|_| proto::ChangeDeviceReply::default()),
             Change::Rekey(_) => {
                 self.set.rekey().map(|rekeyed| proto::ChangeDeviceReply { rekeyed, ..Default::default() })
@@ -204,29 +209,13 @@ impl DeviceManager {
     }
 
     /// The name under which the node lists a device.
-    fn listed_as(&self, path: &str) -> Option<PathBuf> {
+    pub(super) fn listed_as(&self, path: &str) -> Option<PathBuf> {
         let listed = self.set.changes.devices(&self.set.config).into_iter().map(|device| device.path);
         listed.filter(|known| is_same(known, Path::new(path))).max_by_key(|known| known == Path::new(path))
     }
 
-    fn add(&mut self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
-        let reply = |path: &Path, was_leaving| proto::ChangeDeviceReply {
-            path: path.display().to_string(),
-            was_leaving,
-            ..Default::default()
-        };
-        if let Some(path) = self.listed_as(&add.path) {
-            if !self.set.changes.leaving.contains(&path) {
-                return refused(
-                    &path,
-                    Code::InvalidArgument,
-                    "the node has this device already; to format it again, remove it first",
-                );
-            }
-            self.change_list(|changes| changes.leaving.retain(|other| *other != path))?;
-            self.publish();
-            return Ok(reply(&path, true));
-        }
+    /// Opens a device that the node does not list, and refuses one that must not be formatted.
+    pub(super) fn examine(&self, add: &proto::AddDevice) -> Result<(Listed, Found), BootError> {
         let given = Path::new(&add.path);
         if !given.is_absolute() {
             return refused(given, Code::InvalidArgument, "is not an absolute path; begin it with /");
@@ -263,12 +252,33 @@ impl DeviceManager {
         if let Some((_, other)) = own.find(|(id, _)| id.is_some() && *id == found.id()) {
             return Err(twin_of(&listed.path, other, Code::InvalidArgument));
         }
-        let Found { file, superblock, ends } = found;
-        if superblock.is_some() {
+        if found.superblock.is_some() {
             let content = "holds data of this node; to use that, stop the node, and list the device in devices.json \
                            of its data directory under \"added\" and not under \"removed\"";
             return refused(&listed.path, Code::DeviceInUse, content);
         }
+        Ok((listed, found))
+    }
+
+    pub(super) fn add(&mut self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+        let reply = |path: &Path, was_leaving| proto::ChangeDeviceReply {
+            path: path.display().to_string(),
+            was_leaving,
+            ..Default::default()
+        };
+        if let Some(path) = self.listed_as(&add.path) {
+            if !self.set.changes.leaving.contains(&path) {
+                return refused(
+                    &path,
+                    Code::InvalidArgument,
+                    "the node has this device already; to format it again, remove it first",
+                );
+            }
+            self.change_list(|changes| changes.leaving.retain(|other| *other != path))?;
+            self.publish();
+            return Ok(reply(&path, true));
+        }
+        let (listed, Found { file, ends, .. }) = self.examine(add)?;
         let mut keys = None;
         if !add.is_cache {
             self.set.check_memory(&file)?;
@@ -336,7 +346,10 @@ impl DeviceManager {
         Ok(())
     }
 
-    fn remove(&mut self, remove: &proto::RemoveDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+    pub(super) fn remove(
+        &mut self,
+        remove: &proto::RemoveDevice,
+    ) -> Result<proto::ChangeDeviceReply, BootError> {
         let Some(path) = self.listed_as(&remove.path) else {
             return refused(Path::new(&remove.path), Code::DeviceNotFound, Code::DeviceNotFound.what());
         };

@@ -162,8 +162,14 @@ impl Rig {
             now_ns: Cell::new(1),
         });
         let (pending, pool) = (PendingRequests::default(), BufferPool::anonymous(16 << 20));
-        let client =
-            VolumeClient::new(transport.clone(), pending.clone(), pool, Arc::default(), Accounts::default());
+        let client = VolumeClient::new(
+            transport.clone(),
+            pending.clone(),
+            pool,
+            Arc::default(),
+            Accounts::default(),
+            Arc::default(),
+        );
         Self { transport, pending, client, connection: Client::default(), pool }
     }
 

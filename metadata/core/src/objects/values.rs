@@ -185,7 +185,7 @@ impl Bucket<'_> {
     fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, rule: &Rule, value: Value) -> Value {
         let unix_ms = rule.restored.map_or(self.origin.unix_ms, |saved| saved.unix_ms);
         Value {
-            id: txn.new_id(),
+            id: txn.new_value_id(),
             restored_id: rule.restored.map_or(0, |saved| saved.id),
             is_null: self.record.versioning() != Versioning::Enabled
                 || rule.restored.is_some_and(|saved| saved.is_null),

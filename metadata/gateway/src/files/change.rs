@@ -115,6 +115,7 @@ impl<'a> Change<'a> {
     pub async fn write(&self, offset: Option<u64>, data: Bytes) -> Result<u64> {
         let offset = offset.unwrap_or_else(|| self.size_bytes());
         let end = self.end_of(offset, data.len() as u64)?;
+        self.file.session.account(None).map_or(Ok(()), |account| account.check_room(0))?;
         let (room, (need, bytes)) = (&self.file.session.files.room, self.file.state().need(offset..end));
         let has_quota = room.take_quota(self.file, bytes).await?;
         if !has_quota {

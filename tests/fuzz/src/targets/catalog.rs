@@ -53,6 +53,14 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
     vec![
         add_bucket("logs", "logs"),
         add_file_system("work"),
+        Command::SetQuota(proto::SetTenantQuotaRequest {
+            prefix: "v".into(),
+            used_bytes_max: Some(7),
+            names_max: Some(99),
+            ..Default::default()
+        }),
+        Command::MarkQuota(proto::MarkQuota { prefix: "v".into(), used_bytes_max: 7, is_full: true }),
+        Command::RemoveQuota(proto::DeleteTenantQuotaRequest { prefix: "v".into() }),
         Command::RemoveBucket(proto::RemoveBucketRequest { bucket, store: 0 }),
         Command::RemoveObjectStore(RemoveObjectStore { store }),
         Command::AddKey(proto::AccessKey {

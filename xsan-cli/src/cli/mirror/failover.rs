@@ -143,6 +143,11 @@ pub async fn rejoin(
     as_json: bool,
 ) -> Result<String, Failure> {
     let reply = client.rejoin_mirror(name, dry_run).await.about("mirror", name)?;
+    for store in &reply.locked_stores {
+        note(format_args!(
+            "note: object store {store} has locks, so a rejoin also keeps its buckets as BUCKET-diverged-…"
+        ));
+    }
     let status = reply.mirror.unwrap_or_default();
     if as_json {
         return Ok(json(

@@ -236,6 +236,7 @@ impl ClusterState {
         let record = catalog.stores.iter_mut().find(|record| record.id == store).expect("the member has it");
         record.last_bucket_id = record.last_bucket_id.max(item.last_bucket_id);
         record.has_locks |= item.has_locks;
+        record.branch = record.branch.max(item.branch);
     }
 }
 

@@ -260,6 +260,7 @@ impl ClusterState {
         PointItem {
             owner: Some(FileOwner { uid: store.root_uid, gid: store.root_gid, mode: 0 }),
             buckets: self.catalog.buckets_in(store.id).cloned().collect(),
+            branch: store.branch,
             last_bucket_id: store.last_bucket_id.max(self.next_version().0),
             ..item
         }

@@ -119,7 +119,10 @@ impl ClusterState {
         check_idle(&edit.mirror)?;
         match (edit.mirror.role(), force.point) {
             (MirrorRole::Standby, 0) => return Err(refused(&edit.mirror, "this site has no complete point")),
-            (MirrorRole::Standby, id) => self.roll_back_mirror(edit, id)?,
+            (MirrorRole::Standby, id) => {
+                self.roll_back_mirror(edit, id)?;
+                self.begin_branches(edit);
+            }
             (_, 0) => {}
             _ => {
                 return Err(refused(&edit.mirror, "only a standby rolls back to a point; leave out --point"));
@@ -127,6 +130,18 @@ impl ClusterState {
         }
         self.become_primary(edit, edit.mirror.next_term(edit.mirror.term.max(force.peer_term)));
         Ok(())
+    }
+
+    /// The stores go back to an earlier point. The ids of the versions since then must never name other content.
+    /// Like the terms, the odd branches belong to the founder.
+    fn begin_branches(&mut self, edit: &mut Edit) {
+        let stores = edit.mirror.members.iter().filter_map(|member| Some(self.store_of_member(member)?.id));
+        for id in Vec::from_iter(stores) {
+            for store in self.change_catalog(edit.touched).stores.iter_mut().filter(|store| store.id == id) {
+                store.branch =
+                    store.branch.saturating_add(1 + u32::from(edit.mirror.owns_term(store.branch.into())));
+            }
+        }
     }
 
     /// Gives all volumes the content of a point.
@@ -213,7 +228,16 @@ impl ClusterState {
             return Err(refused(mirror, problem));
         }
         self.check_no_guests(mirror)?;
+        if mirror
+            .members
+            .iter()
+            .filter_map(|member| self.store_of_member(member))
+            .any(|store| store.has_locks)
+        {
+            self.check_store_count()?;
+        }
         self.stop_clients(edit);
+        self.begin_branches(edit);
         // The peer may still have a member that has left here, and would overwrite it.
         edit.mirror.members.iter_mut().for_each(|member| member.has_left = false);
         let content = Some(self.present_content(edit, DIVERGED_PREFIX));

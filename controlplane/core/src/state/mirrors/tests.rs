@@ -270,5 +270,8 @@ fn a_rejoin_keeps_a_store_with_locks_at_either_site() {
         let catalog = pair.sites[old].catalog();
         let kept = catalog.bucket(&format!("photos-diverged-{:04x}", id as u16)).expect("it has a copy");
         assert!(catalog.store(kept.store).is_some_and(|store| store.has_locks && !store.is_standby));
+        let catalog = pair.sites[new].catalog();
+        let store = catalog.bucket("photos").and_then(|bucket| catalog.store(bucket.store));
+        assert_eq!(store.map(|store| store.branch), Some(2 + old as u32));
     }
 }

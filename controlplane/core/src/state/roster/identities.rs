@@ -50,6 +50,10 @@ impl Identities {
         &self.0
     }
 
+    pub fn former_users(&mut self, edit: &mut Edit<'_>) -> &mut Vec<xsan_protocol::proto::FormerKey> {
+        &mut self.edit(edit).former_users
+    }
+
     fn edit(&mut self, edit: &mut Edit<'_>) -> &mut Roster {
         edit.touched.roster = true;
         let roster = Arc::make_mut(&mut self.0);

@@ -204,6 +204,13 @@ fn commands_and_replies_survive_their_encoding() {
         sample::add_file_system("home", "gold"),
         Command::RemoveBucket(proto::RemoveBucketRequest { bucket: 7, store: 0 }),
         Command::MarkLocks(proto::MarkLocksRequest { store: 7 }),
+        Command::SetQuota(proto::SetTenantQuotaRequest {
+            prefix: "web-".into(),
+            names_max: Some(0),
+            ..Default::default()
+        }),
+        Command::MarkQuota(proto::MarkQuota { prefix: "web-".into(), used_bytes_max: 7, is_full: true }),
+        Command::RemoveQuota(proto::DeleteTenantQuotaRequest { prefix: "web-".into() }),
         Command::RemoveObjectStore(RemoveObjectStore { store: 8 }),
         Command::AddKey(proto::AccessKey {
             name: "backup".into(),

@@ -1,0 +1,143 @@
+//! Answers requests about the quotas of tenants, and runs the leader's rounds of `xsan_control_core::quotas`.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use xsan_control_core::quotas::Budget;
+use xsan_control_core::state::command::{Command, Reply};
+use xsan_protocol::proto::{self, QuotaGrant, QuotaGrants, QuotaUse, TenantQuota, TenantQuotaStatus};
+
+use super::Context;
+use super::buckets::newest;
+use super::error::ApiError;
+use crate::observe::quotas::{self, Count};
+
+/// The feature that needs a level, for the message that refuses it.
+pub const WHAT: &str = "tenants can have quotas";
+
+const ROUND: Duration = Duration::from_millis(500);
+/// Deletions and renames change the use without a write. A full tenant waits for them to be counted.
+const COUNT_INTERVAL: Duration = Duration::from_secs(10);
+const COUNT_INTERVAL_FULL: Duration = Duration::from_secs(2);
+
+pub async fn set(
+    context: &Context,
+    request: proto::SetTenantQuotaRequest,
+) -> Result<TenantQuotaStatus, ApiError> {
+    let (mut state, command) = ((*newest(context).await).clone(), Command::SetQuota(request.clone()));
+    if let (Reply::Refused(refusal), _) = state.apply(&command) {
+        return Err(ApiError::Refused(refusal));
+    } else if !request.dry_run {
+        context.handle.propose_and_apply(command).await?;
+        // The gateways get their grants, and the services count the buckets.
+        sleep(2 * ROUND).await;
+        state = (*context.handle.state()).clone();
+    }
+    Ok(Count::take(context, &state).await.status(&state, state.quota(&request.prefix)?))
+}
+
+pub async fn list(context: &Context) -> proto::ListTenantQuotasReply {
+    proto::ListTenantQuotasReply { quotas: quotas::list(context, &*newest(context).await).await }
+}
+
+pub async fn delete(
+    context: &Context,
+    request: proto::DeleteTenantQuotaRequest,
+) -> Result<proto::DeleteTenantQuotaReply, ApiError> {
+    newest(context).await.quota(&request.prefix)?;
+    context.handle.propose_and_apply(Command::RemoveQuota(request)).await?;
+    sleep(2 * ROUND).await;
+    Ok(proto::DeleteTenantQuotaReply {})
+}
+
+/// Keeps the quotas while this node leads.
+pub async fn run(context: Context) {
+    let (mut role, mut states) = (context.handle.watch_role(), context.handle.watch_state());
+    while states.wait_for(|state| !state.catalog().quotas.is_empty()).await.is_ok() {
+        context.handle.wait_until_leader(&mut role).await;
+        let rounds = Rounds { context: &context, budgets: Mutex::default() };
+        // A slow count must not delay the grants.
+        tokio::select! {
+            () = rounds.grant() => {}
+            () = rounds.count() => {}
+        }
+        sleep(ROUND).await;
+    }
+}
+
+struct Rounds<'a> {
+    context: &'a Context,
+    /// By prefix.
+    budgets: Mutex<BTreeMap<String, Budget>>,
+}
+
+impl Rounds<'_> {
+    fn budgets(&self) -> MutexGuard<'_, BTreeMap<String, Budget>> {
+        self.budgets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns when this node no longer leads, or has told the gateways that no quota is left.
+    async fn grant(&self) {
+        let (mut uses, mut begun) = (HashMap::<String, Vec<QuotaUse>>::new(), Instant::now());
+        while self.context.handle.leadership().is_some() {
+            let state = self.context.handle.state();
+            let seconds = std::mem::replace(&mut begun, Instant::now()).elapsed().as_secs_f64();
+            let (mut earlier, mut grants) = (std::mem::take(&mut *self.budgets()), Vec::new());
+            for quota in &state.catalog().quotas {
+                let mut budget =
+                    earlier.remove(&quota.prefix).filter(|_| quota.used_bytes_max != 0).unwrap_or_default();
+                let grant =
+                    budget.on_round(quota, uses.get(&quota.prefix).map_or(&[], Vec::as_slice), seconds);
+                let file_volumes =
+                    state.file_systems_under(&quota.prefix).map(|store| store.data_volume).collect();
+                grants.push(QuotaGrant { file_volumes, ..grant });
+                self.budgets().insert(quota.prefix.clone(), budget);
+            }
+            uses.clear();
+            for one in quotas::exchange(self.context, &state, Some(QuotaGrants { grants })).await.uses {
+                uses.entry(one.prefix.clone()).or_default().push(one);
+            }
+            if state.catalog().quotas.is_empty() {
+                return;
+            }
+            sleep_until(begun + ROUND).await;
+        }
+    }
+
+    async fn count(&self) {
+        let mut counted = Instant::now();
+        loop {
+            let state = self.context.handle.state();
+            let limited =
+                Vec::from_iter(state.catalog().quotas.iter().filter(|quota| quota.used_bytes_max != 0));
+            let is_due = |quota: &&TenantQuota| {
+                counted.elapsed() >= if quota.is_full { COUNT_INTERVAL_FULL } else { COUNT_INTERVAL }
+                    || self.budgets().get(&quota.prefix).is_none_or(|budget| budget.needs_count(quota))
+            };
+            if limited.iter().any(is_due) {
+                let count = Count::take(self.context, &state).await;
+                counted = Instant::now();
+                for quota in limited {
+                    let (bytes, is_complete) = count.used_bytes(&state, &quota.prefix);
+                    let mark = self.budgets().entry(quota.prefix.clone()).or_default().on_count(
+                        quota,
+                        bytes,
+                        is_complete,
+                    );
+                    if let Some(mark) = mark
+                        && let Err(error) =
+                            self.context.handle.propose_and_apply(Command::MarkQuota(mark)).await
+                    {
+                        xsan_nodekit::warn_limited!(
+                            code = error.code().number(),
+                            "the use of a quota is not recorded yet: {error}"
+                        );
+                    }
+                }
+            }
+            sleep(ROUND / 2).await;
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The quotas of tenants, over volumes, buckets and file systems.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::Command;
+use std::thread;
+use std::time::Instant;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::Value;
+use xsan_protocol::error::Code;
+use xsan_tests::cluster::node::{NodeOptions, Security};
+use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE};
+use xsan_tests::load::files::Mount;
+use xsan_tests::load::nbd::NbdError;
+use xsan_tests::load::objects;
+use xsan_tests::support::wait::{Look, until};
+
+const MIB: u64 = 1 << 20;
+
+fn wait_for<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    until(what, RESYNC_DEADLINE, || {
+        Ok(attempt().map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+    })
+}
+
+fn used_bytes(cluster: &Cluster) -> Result<u64> {
+    wait_for("a count", || {
+        Ok(serde_json::from_value(cluster.cli_json(&["quota", "list"])?[0]["used_bytes"].take())?)
+    })
+}
+
+/// Sends a request of S3 to a node, and returns the body of its answer.
+fn s3(cluster: &Cluster, node: usize, key: &Value, path: &str, options: &[&str]) -> Result<String> {
+    let secret = ["access_key", "secret_key"].map(|field| key[field].as_str().unwrap_or_default()).join(":");
+    let mut curl = Command::new("curl");
+    curl.args(["-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &secret]);
+    curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(options);
+    Ok(Answer::of(curl.arg(format!("http://{}:9000/{path}", objects::address(cluster, node).ip())))?
+        .succeeded()?
+        .stdout)
+}
+
+#[test]
+fn a_tenant_that_writes_in_three_ways_stops_at_its_quota_and_can_read_and_delete() -> Result<()> {
+    const QUOTA: u64 = 128 * MIB;
+    let mut cluster =
+        Cluster::start_with(3, NodeOptions { file_size: "768MiB".into(), ..NodeOptions::one_shard() })?;
+    cluster.create_volume("web-vm", "1GiB", 3)?;
+    cluster.create_volume("other", "4MiB", 3)?;
+    cluster.run("bucket create web-photos").and_then(|_| cluster.run("fs create web-home"))?;
+    let (key, mount) =
+        (cluster.cli_json(&["key", "create", "web-key"])?, Mount::start(&cluster, 2, "web-home")?);
+    let (data, local) = ("x".repeat(MIB as usize), cluster.directory().join("object").display().to_string());
+    fs::write(&local, &data)?;
+    let put = |cluster: &Cluster, number: u64| {
+        s3(cluster, 1, &key, &format!("web-photos/{number}"), &["-T", &local])
+    };
+    wait_for("S3", || put(&cluster, 0))?;
+    cluster.run("quota set web- --used 128MiB")?;
+
+    let (mut volume, mut file) = (cluster.connect(0, "web-vm")?, File::create(mount.path("file"))?);
+    let (of_volume, of_file, of_bucket) = thread::scope(|scope| {
+        let of_volume = scope
+            .spawn(|| (0..512).find_map(|at| Some((at, volume.write(at * MIB, data.as_bytes()).err()?))));
+        let of_file =
+            scope.spawn(|| (0..512).find_map(|at| Some((at, file.write_all(data.as_bytes()).err()?))));
+        let of_bucket =
+            (0..512).map(|at| (at, put(&cluster, at).unwrap())).find(|(_, answer)| !answer.is_empty());
+        (of_volume.join().unwrap().unwrap(), of_file.join().unwrap().unwrap(), of_bucket.unwrap())
+    });
+    ensure!(matches!(of_volume.1, NbdError::Request(28)), "{of_volume:?}");
+    ensure!(of_file.1.raw_os_error() == Some(libc::EDQUOT), "{of_file:?}");
+    ensure!(of_bucket.1.contains("QuotaExceeded"), "{of_bucket:?}");
+    file.sync_all()?;
+    drop(file);
+    let (written, used) = ((of_volume.0 + of_file.0 + of_bucket.0) * MIB, used_bytes(&cluster)?);
+    println!("{} MiB are written, and {} MiB used, of {}", written / MIB, used / MIB, QUOTA / MIB);
+    ensure!((QUOTA - 2 * MIB..=QUOTA + 256 * MIB).contains(&used) && written <= used + 2 * MIB);
+    cluster.fill(0, "other", 4096, 1)?;
+    ensure!(
+        s3(&cluster, 0, &key, "web-photos/0", &[])? == data
+            && cluster.content(1, "web-vm", data.len())? == data.as_bytes()
+    );
+    ensure!(fs::read(mount.path("file"))?.len() as u64 >= of_file.0 * MIB);
+
+    // The refused upload has counted too, so the tenant may be just below its quota again.
+    cluster.run("quota set web- --used 100MiB --yes")?;
+    cluster.wait_finding("QUOTA_FULL", "web-", true)?;
+    ensure!(s3(&cluster, 2, &key, &format!("web-photos/[0-{}]", of_bucket.0), &["-X", "DELETE"])?.is_empty());
+    fs::remove_file(mount.path("file"))?;
+    drop((mount, volume));
+
+    // Another leader counts the deletions.
+    let leader = cluster.leader()?;
+    cluster.kill_node(leader)?;
+    let mut volume = wait_for("the volume", || cluster.connect((leader + 1) % 3, "web-vm"))?;
+    volume.trim(0, 512 << 20)?;
+    wait_for("room", || Ok(volume.write(0, data.as_bytes())?))
+}
+
+#[test]
+fn sizes_names_and_operations_are_limited_and_a_tenant_sees_only_its_quota() -> Result<()> {
+    let cluster =
+        Cluster::start_with(1, NodeOptions { security: Security::Secure, ..NodeOptions::one_shard() })?;
+    cluster.run("policy set default --replica-count 1")?;
+    cluster.create_user("red", &["--role", "tenant", "--prefix", "red-"])?;
+    let as_tenant = |line: &str| cluster.cli_as("red", &Vec::from_iter(line.split(' ')));
+    // Only an operator learns the numbers, which may include the use of other tenants.
+    let refused = |line: &str, word| {
+        as_tenant(line)?.refused_with(&[Code::TenantFull], &["red-"])?;
+        cluster.cli(&Vec::from_iter(line.split(' ')))?.refused_with(&[Code::TenantFull], &[word])
+    };
+    cluster.run("quota set red- --provisioned 1GiB --names 3")?;
+    ensure!(cluster.cli(&["quota", "set", "red"])?.succeeded()?.stderr.contains("also covers"));
+    as_tenant("quota set red- --names off")?.refused_with(&[Code::Denied], &[])?;
+
+    refused("volume create --name red-a --size 1PiB", "provisioned")?;
+    as_tenant("volume create --name red-a --size 600MiB")?.succeeded()?;
+    as_tenant("snapshot create red-a@one")?.succeeded()?;
+    refused("volume resize red-a --size 2GiB", "provisioned")?;
+    refused("volume clone red-a@one red-b", "provisioned")?;
+    as_tenant("bucket create red-photos")?.succeeded()?;
+    for line in ["snapshot create red-a@auto-20261121-043000", "bucket create red-more", "fs create red-home"]
+    {
+        refused(line, "allows 3")?;
+    }
+    cluster.create_volume("blue", "4MiB", 1)?;
+    cluster.cli(&["volume", "rename", "blue", "red-c"])?.refused_with(&[Code::TenantFull], &[])?;
+    let own: Value = serde_json::from_str(&as_tenant("--json quota list")?.stdout)?;
+    ensure!(own[0]["provisioned_bytes"] == 600 * MIB && own[0]["names"] == 3 && own[1].is_null(), "{own}");
+
+    // A busy host can only make these reads slower.
+    cluster.run("quota set red- --names 1 --iops-max 20")?;
+    let mut client = cluster.connect(0, "red-a")?;
+    wait_for("the limit", || {
+        let started = Instant::now();
+        (0..42).try_for_each(|_| client.read(0, &mut [0; 512]))?;
+        ensure!(started.elapsed().as_secs() >= 2, "{:?}", started.elapsed());
+        Ok(())
+    })?;
+    as_tenant("snapshot delete red-a@one --yes")?.succeeded()?;
+    cluster.run("quota delete red-")?;
+    as_tenant("volume create --name red-b --size 2GiB")?.succeeded()?;
+
+    // Regression: in a clone of a foreign image, data that two snapshots shared counted for neither.
+    cluster.run("snapshot create blue@image").and_then(|_| cluster.run("volume clone blue@image red-c"))?;
+    cluster.fill(0, "blue", MIB as usize, 1).and_then(|_| cluster.fill(0, "red-c", MIB as usize, 2))?;
+    cluster.run("snapshot create red-c@one").and_then(|_| cluster.run("snapshot create red-c@two"))?;
+    cluster.fill(0, "red-c", MIB as usize, 3)?;
+    wait_for("both contents", || {
+        used_bytes(&cluster).and_then(|used| if used == 2 * MIB { Ok(()) } else { bail!("{used} bytes") })
+    })
+}
