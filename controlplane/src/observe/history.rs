@@ -1,18 +1,22 @@
-//! The recent past of this node, for the charts and the forecast of the web page. It is kept in memory only.
+//! The recent past of this node, for the charts and the forecast of the web page.
 //!
 //! A sample costs the data process one answer without the numbers of volumes.
+//! A file in the data directory carries the samples over a restart. Its loss costs only the charts, so it is not synced.
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use prost::Message;
 use tokio::time::{Instant, sleep};
 use xsan_client::view::load::traffic_between;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::{self, LoadSample, NodePerf};
 
 use super::{Context, fan_out};
+use crate::clock::unix_ms;
 use crate::raft::peer::{addressed_to, answer_in_time, client};
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -21,6 +25,26 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(300);
 const SPACE_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A shorter time says nothing about the growth.
 const GROWTH_AFTER: Duration = Duration::from_secs(600);
+const FILE_NAME: &str = "history";
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The content of the file. The ages of its samples count from `unix_ms`.
+#[derive(Message)]
+struct Saved {
+    #[prost(uint64, tag = "1")]
+    unix_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    load: Vec<LoadSample>,
+    /// These have only their age and the used bytes.
+    #[prost(message, repeated, tag = "3")]
+    space: Vec<LoadSample>,
+}
+
+async fn write(path: &Path, saved: Saved) -> std::io::Result<()> {
+    let new = path.with_extension("new");
+    tokio::fs::write(&new, saved.encode_to_vec()).await?;
+    tokio::fs::rename(new, path).await
+}
 
 /// Clones share the samples.
 #[derive(Clone, Debug, Default)]
@@ -49,6 +73,38 @@ impl Samples {
         while self.space.pop_front_if(|(then, _)| now - *then > SPACE_KEPT).is_some() {}
     }
 
+    fn save(&self, now: Instant, unix_ms: u64) -> Saved {
+        let aged = |time: Instant, sample: LoadSample| LoadSample {
+            age_ms: (now - time).as_millis() as u64,
+            ..sample
+        };
+        let space = |&(time, used_bytes): &(Instant, u64)| {
+            aged(time, LoadSample { used_bytes, ..Default::default() })
+        };
+        Saved {
+            unix_ms,
+            load: self.load.iter().map(|&(time, sample)| aged(time, sample)).collect(),
+            space: self.space.iter().map(space).collect(),
+        }
+    }
+
+    fn restore(saved: &Saved, now: Instant, unix_ms: u64) -> Self {
+        let time = |sample: &LoadSample, kept: Duration| {
+            let age =
+                Duration::from_millis(sample.age_ms.saturating_add(unix_ms.saturating_sub(saved.unix_ms)));
+            now.checked_sub(age).filter(|_| age <= kept)
+        };
+        Self {
+            last: None,
+            load: saved.load.iter().filter_map(|one| Some((time(one, LOAD_KEPT)?, *one))).collect(),
+            space: saved
+                .space
+                .iter()
+                .filter_map(|one| Some((time(one, SPACE_KEPT)?, one.used_bytes)))
+                .collect(),
+        }
+    }
+
     /// The slope of the line of least squares through the used space, in bytes per second.
     fn growth(&self) -> Option<f64> {
         let ((start, _), (end, _)) = (self.space.front()?, self.space.back()?);
@@ -68,6 +124,11 @@ impl History {
 
     /// Takes the samples. Never returns.
     pub async fn keep(context: Context) {
+        let path = context.directories.data().join(FILE_NAME);
+        let bytes = tokio::fs::read(&path).await.unwrap_or_default();
+        let saved = Saved::decode(&bytes[..]).unwrap_or_default();
+        *context.history.lock() = Samples::restore(&saved, Instant::now(), unix_ms());
+        let mut last_save = Instant::now();
         loop {
             let request = proto::PerfStatsRequest { skips_volumes: true, ..Default::default() };
             let perf = fan_out::local_perf(&context, request).await.and_then(|mut reply| reply.nodes.pop());
@@ -77,6 +138,13 @@ impl History {
             if let Some((perf, status)) = found {
                 let used_bytes = status.stores.iter().map(|store| store.used_bytes).sum();
                 context.history.lock().add(Instant::now(), perf, used_bytes);
+            }
+            if last_save.elapsed() >= SAVE_INTERVAL {
+                last_save = Instant::now();
+                let saved = context.history.lock().save(last_save, unix_ms());
+                if let Err(error) = write(&path, saved).await {
+                    tracing::debug!("cannot write {}: {error}", path.display());
+                }
             }
             sleep(pause).await;
         }
@@ -127,5 +195,10 @@ mod tests {
         }
         assert_eq!((samples.load.len(), samples.space.len()), (361, 2016));
         assert_eq!(samples.growth().map(f64::round), Some(500.0));
+
+        // After half an hour without the node, half of the chart is left.
+        let file = samples.save(start + 8 * 8640 * INTERVAL, 0).encode_to_vec();
+        let restored = Samples::restore(&Saved::decode(&file[..]).expect("it is intact"), start, 1_800_000);
+        assert_eq!((restored.load.len(), restored.growth().map(f64::round)), (180, Some(500.0)));
     }
 }
