@@ -1,106 +1,183 @@
-//! The changes that the page makes. Each is one call of the API, and a dry run returns the view of the CLI's.
+//! The table of the changes that the page makes. Each is one call of the API, and returns the view of the CLI's.
+//!
+//! `fields` reads the request, and `trial` is the dry run of calls that have none. The other files have the handlers.
+//!
+//! Invariant: a request with `dry_run` changes nothing. It ends in `change!`, or is the API's own dry run in `plan!`.
+
+mod fields;
+mod nodes;
+mod nvme;
+mod objects;
+mod policies;
+mod protection;
+mod stores;
+mod trial;
+mod users;
+mod volumes;
 
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use xsan_client::view::snapshot::RescheduledView;
-use xsan_client::view::task::CancelledView;
-use xsan_client::view::volume::InfoView;
-use xsan_client::view::{node, value, volume};
-use xsan_nodekit::size;
+use serde_json::{Map, Value};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto;
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_trust::calls::Rule;
 
-use super::caller::{Caller, Failure, call};
+use super::caller::{Caller, Failure};
+use fields::Fields;
 
-#[derive(Deserialize)]
-#[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Action {
-    CreateVolume { name: String, size: String, policy: String, replica_count: Option<u32> },
-    GrowVolume { name: String, size: String },
-    SetPolicy { name: String, policy: String, dry_run: bool },
-    DeleteVolume { name: String },
-    CreateSnapshot { name: String },
-    DeleteSnapshot { name: String },
-    SetMaintenance { node: String, on: bool, dry_run: bool },
-    RemoveNode { node: String, cancel: bool, dry_run: bool },
-    CancelTask { id: String },
+type Outcome = Result<Value, Failure>;
+
+/// A request whose role is checked.
+struct Action {
+    caller: Caller,
+    rule: &'static Rule,
+    fields: Fields,
+    dry_run: bool,
+    /// Whether a dry run has applied the change to a copy of the cluster state.
+    is_tried: bool,
 }
 
-fn size_bytes(text: &str) -> Result<u64, Failure> {
-    let wrong = |problem: &dyn std::fmt::Display| {
-        Failure::new(Code::InvalidArgument, format!("size {text:?} {problem}"))
-    };
-    // A size of 100 probably means 100 GB, and not a disk of one sector.
-    if !text.contains(char::is_alphabetic) {
-        return Err(wrong(&"has no unit; write 100GB or 100GiB"));
+impl Action {
+    /// Reads a name that a tenant must own.
+    fn own(&mut self, field: &str, noun: &str) -> Result<String, Failure> {
+        let name = self.fields.text(field)?;
+        self.caller.admit_name(self.rule, noun, &name)?;
+        Ok(name)
     }
-    let bytes = size::parse(text).map_err(|error| wrong(&error))?;
-    bytes.checked_next_multiple_of(SECTOR_SIZE.into()).ok_or_else(|| wrong(&"is too large"))
+}
+
+/// Ends the reading of the fields, and returns from the present function in a dry run.
+macro_rules! end_dry_run {
+    ($action:ident) => {
+        $action.fields.finish()?;
+        if $action.dry_run {
+            return Ok(serde_json::json!({ "dry_run": true, "is_tried": $action.is_tried }));
+        }
+    };
+}
+
+/// Makes a call of the API that has no dry run of its own.
+macro_rules! change {
+    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+        let message = $message;
+        super::end_dry_run!($action);
+        super::super::caller::call!($action.caller, $call, $method, message)
+    }};
+}
+
+/// Makes a call of the API whose message says whether it is a dry run.
+macro_rules! plan {
+    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+        let message = $message;
+        $action.fields.finish()?;
+        super::super::caller::call!($action.caller, $call, $method, message)
+    }};
+}
+use {change, end_dry_run, plan};
+
+/// Each row has the name of an action, the call whose role it needs, and its handler.
+macro_rules! actions {
+    ($( $name:ident: $service:ident $call:ident => $handler:path; )+) => {
+        const ACTIONS: &[(&str, &str, &str)] = &[$((stringify!($name), stringify!($service), stringify!($call))),+];
+
+        fn dispatch(name: &str, action: Action) -> futures::future::BoxFuture<'static, Outcome> {
+            match name {
+                $(stringify!($name) => Box::pin($handler(action)),)+
+                _ => unreachable!("`run` has found the name in the same table"),
+            }
+        }
+    };
+}
+
+actions! {
+    create_volume: Cluster CreateVolume => volumes::create;
+    grow_volume: Cluster ResizeVolume => volumes::grow;
+    rename_volume: Cluster RenameVolume => volumes::rename;
+    limit_volume: Cluster LimitVolume => volumes::limit;
+    set_policy: Cluster SetVolumePolicy => volumes::set_policy;
+    delete_volume: Cluster DeleteVolume => volumes::delete;
+    create_snapshot: Cluster CreateSnapshots => volumes::create_snapshot;
+    delete_snapshot: Cluster DeleteSnapshot => volumes::delete_snapshot;
+    clone_snapshot: Cluster CloneSnapshot => volumes::clone_snapshot;
+    roll_back_volume: Cluster RollBackVolume => volumes::roll_back;
+    flatten_volume: Cluster FlattenVolume => volumes::flatten;
+    create_policy: Cluster CreatePolicy => policies::create;
+    change_policy: Cluster ApplyPolicyChange => policies::set;
+    delete_policy: Cluster DeletePolicy => policies::delete;
+    set_maintenance: Cluster SetMaintenance => nodes::set_maintenance;
+    remove_node: Cluster RemoveNode => nodes::remove;
+    create_token: Cluster CreateToken => nodes::create_token;
+    add_device: Cluster ChangeDevice => nodes::add_device;
+    remove_device: Cluster ChangeDevice => nodes::remove_device;
+    replace_device: Cluster ChangeDevice => nodes::replace_device;
+    cancel_task: Cluster CancelTask => nodes::cancel_task;
+    create_bucket: Cluster CreateBucket => stores::create_bucket;
+    change_bucket: Objects ChangeBucket => objects::change_bucket;
+    delete_bucket: Objects DeleteBucket => objects::delete_bucket;
+    download_object: Objects GetObject => objects::download;
+    share_object: Objects GetObject => objects::share;
+    delete_object: Objects DeleteObject => objects::delete;
+    set_store_policy: Cluster SetStorePolicy => stores::set_policy;
+    create_file_system: Cluster CreateFileSystem => stores::create_file_system;
+    delete_file_system: Cluster DeleteFileSystem => stores::delete_file_system;
+    create_file_snapshot: Cluster CreateFileSnapshot => stores::create_snapshot;
+    delete_file_snapshot: Cluster DeleteFileSnapshot => stores::delete_snapshot;
+    roll_back_file_system: Cluster RollBackFileSystem => stores::roll_back;
+    create_user: Cluster CreateUser => users::create;
+    delete_user: Cluster DeleteUser => users::delete;
+    create_key: Cluster CreateKey => users::create_key;
+    delete_key: Cluster DeleteKey => users::delete_key;
+    set_quota: Cluster SetTenantQuota => users::set_quota;
+    delete_quota: Cluster DeleteTenantQuota => users::delete_quota;
+    add_nvme_host: Cluster AddNvmeHost => nvme::add_host;
+    show_nvme_host: Cluster GetNvmeHost => nvme::show_host;
+    delete_nvme_host: Cluster DeleteNvmeHost => nvme::delete_host;
+    export_volume: Cluster ExportVolume => nvme::export;
+    unexport_volume: Cluster UnexportVolume => nvme::unexport;
+    create_backup_schedule: Cluster SetBackupSchedule => protection::create_schedule;
+    run_backup_schedule: Cluster RunBackupSchedule => protection::run_schedule;
+    delete_backup_schedule: Cluster DeleteBackupSchedule => protection::delete_schedule;
+    create_peer_token: Cluster CreatePeerToken => protection::create_peer_token;
+    add_peer: Cluster AddPeer => protection::add_peer;
+    delete_peer: Cluster DeletePeer => protection::delete_peer;
+    create_mirror: Cluster CreateMirror => protection::create_mirror;
+    change_mirror: Cluster ChangeMirror => protection::change_mirror;
+    sync_mirror: Cluster ChangeMirror => protection::sync_mirror;
+    promote_mirror: Cluster PromoteMirror => protection::promote_mirror;
+    delete_mirror: Cluster DeleteMirror => protection::delete_mirror;
+}
+
+fn rules() -> impl Iterator<Item = (&'static str, &'static Rule)> {
+    ACTIONS.iter().map(|(name, service, call)| (*name, super::caller::rule(service, call)))
+}
+
+/// Names the actions that the caller's role allows. The page shows only their buttons.
+pub fn allowed(caller: &Caller) -> Vec<&'static str> {
+    let (who, may_change) = (caller.identify(), caller.may_change());
+    rules().filter(|(_, rule)| may_change && rule.allows(&who)).map(|(name, _)| name).collect()
 }
 
 pub async fn run(
     caller: Caller,
-    action: Result<Json<Action>, JsonRejection>,
+    body: Result<Json<Map<String, Value>>, JsonRejection>,
 ) -> Result<Json<Value>, Failure> {
     caller.check_ticket().await?;
-    let Json(action) =
-        action.map_err(|rejection| Failure::new(Code::InvalidArgument, rejection.body_text()))?;
-    Ok(Json(match action {
-        Action::CreateVolume { name, size, policy, replica_count } => {
-            let (size_bytes, replica_count) = (size_bytes(&size)?, replica_count.unwrap_or(0));
-            let request =
-                proto::CreateVolumeRequest { name, size_bytes, policy, replica_count, ..Default::default() };
-            value(InfoView::of_changed(&call!(caller, CreateVolume, create_volume, request)))
+    let Json(body) = body.map_err(|rejection| Failure::new(Code::InvalidArgument, rejection.body_text()))?;
+    let mut fields = Fields::new(body);
+    let (wanted, dry_run) = (fields.text("action")?, fields.flag("dry_run")?);
+    let unknown = || Failure::new(Code::InvalidArgument, format!("action {wanted:?} is unknown"));
+    let (name, rule) = rules().find(|(name, _)| *name == wanted).ok_or_else(unknown)?;
+    caller.admit_to(rule)?;
+    dispatch(name, Action { caller, rule, fields, dry_run, is_tried: false }).await.map(Json)
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_trust::calls::Need;
+
+    #[test]
+    fn no_action_is_open_to_viewers() {
+        for (name, rule) in super::rules() {
+            assert!(matches!(rule.need, Need::Tenant | Need::Operator), "{name}");
         }
-        Action::GrowVolume { name, size } => {
-            let request =
-                proto::ResizeVolumeRequest { name, size_bytes: size_bytes(&size)?, allow_shrink: false };
-            value(InfoView::of_changed(&call!(caller, ResizeVolume, resize_volume, request)))
-        }
-        Action::SetPolicy { name, policy, dry_run } => {
-            let request = proto::SetVolumePolicyRequest { name, policy, dry_run, ..Default::default() };
-            let reply = call!(caller, SetVolumePolicy, set_volume_policy, request);
-            let plan = volume::PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref());
-            value(RescheduledView::of(plan, &reply.snapshots))
-        }
-        Action::DeleteVolume { name } => {
-            let request = proto::DeleteVolumeRequest { name: name.clone() };
-            let reply = call!(caller, DeleteVolume, delete_volume, request);
-            json!({ "deleted": name, "snapshots": reply.snapshots })
-        }
-        Action::CreateSnapshot { name } => {
-            let request = proto::CreateSnapshotsRequest { names: vec![name.clone()], content_id: 0 };
-            call!(caller, CreateSnapshots, create_snapshots, request);
-            json!({ "created": name })
-        }
-        Action::DeleteSnapshot { name } => {
-            call!(
-                caller,
-                DeleteSnapshot,
-                delete_snapshot,
-                proto::DeleteSnapshotRequest { name: name.clone() }
-            );
-            json!({ "deleted": name })
-        }
-        Action::SetMaintenance { node, on, dry_run } => {
-            let request = proto::SetMaintenanceRequest { node, on, dry_run, force: false };
-            value(node::PlanView::of(&call!(caller, SetMaintenance, set_maintenance, request), dry_run))
-        }
-        Action::RemoveNode { node, cancel, dry_run } => {
-            let request = proto::RemoveNodeRequest { node, cancel, dry_run, force: false, agreed: None };
-            value(node::PlanView::of(&call!(caller, RemoveNode, remove_node, request), dry_run))
-        }
-        Action::CancelTask { id } => {
-            let reply = call!(
-                caller,
-                CancelTask,
-                cancel_task,
-                proto::CancelTaskRequest { id: id.clone(), keep: false }
-            );
-            value(CancelledView::of(&id, reply.outcome()))
-        }
-    }))
+    }
 }

@@ -1,5 +1,8 @@
 //! The caller of one request, its calls of the API, and its errors as JSON.
 
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
@@ -7,14 +10,16 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-use xsan_client::Refusal;
+use xsan_client::{Bucket, ControlClient, ObjectClient, ObjectError, Options, Refusal};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::Role;
 use xsan_trust::calls::Rule;
-use xsan_trust::{Admission, Exemption, Peer, Proof, ticket};
+use xsan_trust::{Admission, Dialer, Exemption, Peer, Proof, ticket};
 
+use super::transfers::Grants;
 use crate::observe::Context;
 
 /// Longest wait for the roster, at a node that has just started.
@@ -26,6 +31,31 @@ pub struct Connection {
     pub peer: Peer,
     pub is_tls: bool,
     pub keep: Exemption,
+    /// The data of objects that the connection has moved lately.
+    pub moved_bytes: Arc<AtomicU64>,
+}
+
+/// The node's own client of buckets and file systems, with the address that it asks. All requests share it.
+#[derive(Clone, Default)]
+pub struct NodeClient(Arc<Mutex<Option<(SocketAddr, ObjectClient)>>>);
+
+/// Returns the line of a call in the table of roles.
+pub fn rule(service: &str, call: &str) -> &'static Rule {
+    Rule::named(service, call).expect("the web port names only calls of the table")
+}
+
+/// The query of a request. Unlike axum's, its error has a number.
+pub struct Query<T>(pub T);
+
+impl<T: DeserializeOwned> FromRequestParts<Context> for Query<T> {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Context) -> Result<Self, Failure> {
+        match axum::extract::Query::<T>::try_from_uri(&parts.uri) {
+            Ok(query) => Ok(Self(query.0)),
+            Err(rejection) => Err(Failure::new(Code::InvalidArgument, rejection.body_text())),
+        }
+    }
 }
 
 /// A refused request. Its JSON is that of `xsan-cli --json`.
@@ -51,6 +81,12 @@ impl From<tonic::Status> for Failure {
             },
             None => Self::new(Code::Internal, status.message()),
         }
+    }
+}
+
+impl From<ObjectError> for Failure {
+    fn from(error: ObjectError) -> Self {
+        Self::new(error.code(), error.to_string())
     }
 }
 
@@ -81,6 +117,8 @@ pub struct Caller {
     pub context: Context,
     pub peer: Peer,
     pub ticket_end_unix_ms: Option<u64>,
+    pub grants: Grants,
+    pub client: NodeClient,
 }
 
 impl FromRequestParts<Context> for Caller {
@@ -105,15 +143,56 @@ impl FromRequestParts<Context> for Caller {
                 (connection.keep)();
             }
         }
-        Ok(Self { context: context.clone(), peer, ticket_end_unix_ms })
+        let grants = parts.extensions.get::<Grants>().expect("`router` adds it").clone();
+        let client = parts.extensions.get::<NodeClient>().expect("`router` adds it").clone();
+        Ok(Self { context: context.clone(), peer, ticket_end_unix_ms, grants, client })
     }
 }
 
 impl Caller {
     /// Applies the role that a call of the API needs.
     pub fn admit(&self, call: &str) -> Result<Admission, Failure> {
-        let rule = Rule::named("Cluster", call).expect("the web port names only calls of the table");
+        self.admit_to(rule("Cluster", call))
+    }
+
+    pub fn admit_to(&self, rule: &'static Rule) -> Result<Admission, Failure> {
         Ok(self.context.security.guard().admit_to(rule, &self.peer)?)
+    }
+
+    pub fn identify(&self) -> xsan_trust::Caller {
+        self.context.security.trust.identify(&self.peer)
+    }
+
+    /// Applies a role, and refuses a name of another tenant, whether it exists or not.
+    pub fn admit_name(&self, rule: &'static Rule, noun: &str, name: &str) -> Result<(), Failure> {
+        let (who, object) = (self.admit_to(rule)?.caller, format!("{noun} {name}"));
+        if who.rights.covers(name) {
+            return Ok(());
+        }
+        self.context.security.audit.refusal(&who, rule.call, &object, Code::Denied);
+        Err(Failure { code: Code::Denied, message: who.denial(&format!("use {object}")), object })
+    }
+
+    /// Returns a client with the rights of the node. Use it only for names that the API has listed for the caller.
+    pub fn node_client(&self) -> Result<ObjectClient, Failure> {
+        let (handle, trust) = (&self.context.handle, &self.context.security.trust);
+        let address = handle.state().map().nodes.get(&handle.node()).map(|node| node.control_address());
+        let address =
+            address.ok_or_else(|| Failure::new(Code::NodeNotFound, "this node has left the cluster"))?;
+        let mut shared = self.client.0.lock().unwrap_or_else(PoisonError::into_inner);
+        shared.take_if(|(known, _)| *known != address);
+        let connect = || {
+            let control = ControlClient::new(vec![address.into()], Options::default());
+            (address, ObjectClient::new(&control.with_dialer(Dialer::Node(trust.clone()))))
+        };
+        Ok(shared.get_or_insert_with(connect).1.clone())
+    }
+
+    /// Returns a bucket for one call of the service `Objects`. That sees only this node, so its checks are made here.
+    pub async fn bucket(&self, call: &str, name: &str) -> Result<Bucket, Failure> {
+        self.check_ticket().await?;
+        self.admit_name(rule("Objects", call), "bucket", name)?;
+        Ok(self.node_client()?.bucket(name))
     }
 
     /// Makes the request for a handler of the API.
@@ -125,7 +204,7 @@ impl Caller {
 
     /// Whether the caller has a ticket with which it may make some changes.
     pub fn may_change(&self) -> bool {
-        let role = self.context.security.trust.identify(&self.peer).role();
+        let role = self.identify().role();
         self.peer.proof != Proof::None && matches!(role, Role::Operator | Role::Tenant)
     }
 
@@ -133,9 +212,9 @@ impl Caller {
     pub async fn check_ticket(&self) -> Result<(), Failure> {
         let trust = &self.context.security.trust;
         if !trust.view().roster.is_secure() {
-            return Err(Failure::new(Code::ClusterOpen, "the page of an open cluster only reads"));
+            return Err(Failure::new(Code::ClusterOpen, "the page of an open cluster only reads its state"));
         } else if self.peer.proof == Proof::None {
-            return Err(Failure::new(Code::CredentialsNeeded, "a change needs a ticket"));
+            return Err(Failure::new(Code::CredentialsNeeded, "changes and objects need a ticket"));
         }
         // The node that has signed a pass may have been removed while this one was down.
         let current = timeout(CURRENT_WAIT, trust.until_current(sleep)).await;

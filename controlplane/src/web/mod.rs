@@ -2,6 +2,7 @@
 //!
 //! - `caller` decides who asks, and makes calls of the API on that caller's behalf. So roles and audit are those of gRPC.
 //! - `views` and `actions` are the JSON of the page, and `page/` has its files. `metrics` is for Prometheus.
+//! - `transfers` moves the data of objects.
 //!
 //! Invariants
 //! - Only a ticket in a header allows a change. Browsers add no such header for other sites, and there are no cookies.
@@ -11,11 +12,14 @@
 
 mod actions;
 mod caller;
+mod files;
 mod metrics;
+mod transfers;
 mod views;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Request};
@@ -23,7 +27,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -48,24 +52,14 @@ const HEAD_WAIT: Duration = Duration::from_secs(20);
 /// A connection ends after this time, also if its client sends or reads very slowly.
 const CONNECTION_MAX: Duration = Duration::from_secs(600);
 const CLOSE_WAIT: Duration = Duration::from_secs(60);
+/// The transfer of an object outlasts `CONNECTION_MAX` while it moves this much in each `CLOSE_WAIT`.
+const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 const HEAD_BYTES_MAX: usize = 16 << 10;
-const BODY_BYTES_MAX: usize = 4096;
+const BODY_BYTES_MAX: usize = 64 << 10;
 const BIND_RETRY: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 9] = [
-    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
-    ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
-    ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
-    ("/main.js", SCRIPT, include_str!("page/main.js")),
-    ("/api.js", SCRIPT, include_str!("page/api.js")),
-    ("/widgets.js", SCRIPT, include_str!("page/widgets.js")),
-    ("/overview.js", SCRIPT, include_str!("page/overview.js")),
-    ("/lists.js", SCRIPT, include_str!("page/lists.js")),
-    ("/actions.js", SCRIPT, include_str!("page/actions.js")),
-];
-
+/// An answer gets those of these headers that it lacks.
 const HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -135,7 +129,13 @@ async fn serve_one(tcp: TcpStream, context: Context, certificate: Certificate, r
     let accept = listen::accept(&context.security.trust, tcp, || certificate());
     let Ok(Ok(stream)) = timeout(HEAD_WAIT, accept).await else { return };
     let (watch, peer) = (stream.watch().expect("an accepted socket is watched"), stream.peer.clone());
-    let connection = Connection { peer: peer.clone(), is_tls: stream.is_tls(), keep: watch.exemption() };
+    let moved_bytes = Arc::<AtomicU64>::default();
+    let connection = Connection {
+        peer: peer.clone(),
+        is_tls: stream.is_tls(),
+        keep: watch.exemption(),
+        moved_bytes: moved_bytes.clone(),
+    };
     watch.tolerate_while(move |roster| peer.is_known(roster));
     let service = TowerToHyperService::new(router.layer(Extension(connection)));
     let mut builder = http1::Builder::new();
@@ -144,13 +144,15 @@ async fn serve_one(tcp: TcpStream, context: Context, certificate: Certificate, r
     if timeout(CONNECTION_MAX, serving.as_mut()).await.is_err() {
         serving.as_mut().graceful_shutdown();
         // A client whose connection fails sees that itself.
-        let _ = timeout(CLOSE_WAIT, serving).await;
+        while timeout(CLOSE_WAIT, serving.as_mut()).await.is_err()
+            && moved_bytes.swap(0, Ordering::Relaxed) >= PROGRESS_BYTES_MIN
+        {}
     }
 }
 
 fn router(context: &Context, domains: Arc<[String]>) -> Router {
     let mut router = Router::new();
-    for (path, kind, content) in FILES {
+    for &(path, kind, content) in files::FILES {
         router = router.route(path, get(async move || ([(header::CONTENT_TYPE, kind)], content)));
     }
     router
@@ -163,18 +165,37 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/volumes", get(views::volumes))
         .route("/api/volume", get(views::volume))
         .route("/api/policies", get(views::policies))
-        .route("/api/buckets", get(views::buckets))
+        .route("/api/family", get(views::family))
+        .route("/api/buckets", get(views::stores::buckets))
+        .route("/api/file_systems", get(views::stores::file_systems))
+        .route("/api/file_snapshots", get(views::stores::file_snapshots))
+        .route("/api/space", get(views::stores::space))
+        .route("/api/objects", get(views::objects::list))
+        .route("/api/versions", get(views::objects::versions))
+        .route("/api/devices", get(views::hardware::devices))
+        .route("/api/unused_disks", get(views::hardware::unused_disks))
+        .route("/api/links", get(views::hardware::links))
+        .route("/api/users", get(views::access::users))
+        .route("/api/keys", get(views::access::keys))
+        .route("/api/quotas", get(views::access::quotas))
+        .route("/api/nvme", get(views::access::nvme))
+        .route("/api/audit", get(views::access::audit))
+        .route("/api/peers", get(views::peers))
         .route("/api/mirrors", get(views::mirrors))
         .route("/api/tasks", get(views::tasks))
         .route("/api/events", get(views::events))
         .route("/api/action", post(actions::run))
+        .route("/api/object", put(transfers::upload))
+        .route("/api/download", get(transfers::download))
         .layer(middleware::from_fn_with_state((context.clone(), domains), check_host))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(Extension(Arc::<metrics::Cache>::default()))
+        .layer(Extension(transfers::Grants::default()))
+        .layer(Extension(caller::NodeClient::default()))
         .layer(middleware::map_response(async |mut response: Response| {
-            response
-                .headers_mut()
-                .extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            for (name, value) in HEADERS {
+                response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+            }
             response
         }))
         .with_state(context.clone())

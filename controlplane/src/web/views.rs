@@ -1,19 +1,22 @@
 //! The JSON that the page reads. Its parts are the views that `xsan-cli --json` prints.
 
+pub mod access;
+pub mod hardware;
+pub mod objects;
+pub mod stores;
+
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::Query;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use xsan_client::view::bucket::BucketView;
 use xsan_client::view::cluster::StatusView;
 use xsan_client::view::health::EventsView;
 use xsan_client::view::history::HistoryView;
 use xsan_client::view::load::LoadView;
-use xsan_client::view::mirror::{MirrorView, ScheduleView};
+use xsan_client::view::mirror::{MirrorView, PeerView, ScheduleView};
 use xsan_client::view::policy::PolicyView;
 use xsan_client::view::snapshot::SnapshotView;
 use xsan_client::view::task::TaskView;
@@ -21,7 +24,7 @@ use xsan_client::view::volume::{InfoView, VolumeView};
 use xsan_client::view::{stats, value, why};
 use xsan_protocol::proto::{self, NodePerf, VolumeStatus};
 
-use super::caller::{Caller, Failure, call};
+use super::caller::{Caller, Failure, Query, call};
 
 type Answer = Result<Json<Value>, Failure>;
 
@@ -40,6 +43,8 @@ pub async fn session(caller: Caller) -> Answer {
         "who": is_secure.then_some(&who.who),
         "role": is_secure.then(|| who.role().name()),
         "may_change": caller.may_change(),
+        "prefix": who.rights.prefix,
+        "actions": super::actions::allowed(&caller),
     })))
 }
 
@@ -84,6 +89,8 @@ pub async fn load(caller: Caller) -> Answer {
 pub struct Selection {
     /// Only rows whose name has this text, in any case.
     search: String,
+    /// Only the row with this name.
+    name: Option<String>,
     offset: usize,
     order: Order,
 }
@@ -102,12 +109,17 @@ impl Selection {
     fn filter<T>(&self, rows: &mut Vec<T>, name: impl Fn(&T) -> &str) {
         let search = self.search.trim().to_lowercase();
         rows.retain(|row| search.is_empty() || name(row).to_lowercase().contains(&search));
+        rows.retain(|row| self.name.as_deref().is_none_or(|wanted| name(row) == wanted));
         rows.sort_by(|a, b| name(a).cmp(name(b)));
     }
 
-    fn page<T>(&self, rows: &[T], view: impl Fn(&T) -> Value) -> Json<Value> {
-        let shown = Vec::from_iter(rows.iter().skip(self.offset).take(ROWS_MAX).map(view));
-        Json(json!({ "total": rows.len(), "offset": self.offset, "limit": ROWS_MAX, "rows": shown }))
+    fn shown<'a, T>(&self, rows: &'a [T]) -> &'a [T] {
+        let rest = rows.get(self.offset..).unwrap_or_default();
+        &rest[..rest.len().min(ROWS_MAX)]
+    }
+
+    fn page(&self, total: usize, shown: &[Value]) -> Json<Value> {
+        Json(json!({ "total": total, "offset": self.offset, "limit": ROWS_MAX, "rows": shown }))
     }
 }
 
@@ -119,7 +131,8 @@ pub async fn volumes(caller: Caller, Query(selection): Query<Selection>) -> Answ
         Order::Size => rows.sort_by_key(|row| Reverse(row.volume.as_ref().map(|volume| volume.size_bytes))),
         Order::Used => rows.sort_by_key(|row| Reverse(row.used_bytes)),
     }
-    Ok(selection.page(&rows, |row| value(VolumeView::of(row))))
+    Ok(selection
+        .page(rows.len(), &Vec::from_iter(selection.shown(&rows).iter().map(VolumeView::of).map(value))))
 }
 
 #[derive(Deserialize)]
@@ -143,16 +156,28 @@ pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answ
     })))
 }
 
+/// A volume, and the snapshots of all volumes that share its data. Unlike `volume`, it waits for no measurement.
+pub async fn family(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
+    let status = call!(caller, GetVolume, get_volume, proto::GetVolumeRequest { name });
+    let map = call!(caller, GetMap, get_map, proto::GetMapRequest { only_nodes: true });
+    let mut snapshots =
+        call!(caller, ListSnapshots, list_snapshots, proto::ListSnapshotsRequest::default()).snapshots;
+    let lineage = status.volume.as_ref().map(|volume| volume.lineage);
+    snapshots.retain(|one| one.snapshot.as_ref().map(|snapshot| snapshot.lineage) == lineage);
+    Ok(Json(json!({
+        "volume": InfoView::of(&status, &map),
+        "snapshots": Vec::from_iter(snapshots.iter().map(SnapshotView::of)),
+    })))
+}
+
 pub async fn policies(caller: Caller) -> Answer {
     let reply = call!(caller, ListPolicies, list_policies, proto::ListPoliciesRequest {});
     Ok(Json(reply.policies.iter().map(PolicyView::of).map(value).collect()))
 }
 
-pub async fn buckets(caller: Caller, Query(selection): Query<Selection>) -> Answer {
-    let reply = call!(caller, ListBuckets, list_buckets, proto::ListBucketsRequest::default());
-    let mut rows = Vec::from_iter(reply.buckets.iter().map(BucketView::of));
-    selection.filter(&mut rows, |row: &BucketView| &row.name);
-    Ok(selection.page(&rows, |row| value(row)))
+pub async fn peers(caller: Caller) -> Answer {
+    let reply = call!(caller, ListPeers, list_peers, proto::ListPeersRequest {});
+    Ok(Json(reply.peers.iter().map(PeerView::of).map(value).collect()))
 }
 
 pub async fn mirrors(caller: Caller) -> Answer {

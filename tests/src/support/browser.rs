@@ -3,7 +3,7 @@
 //! The browser resolves no names and uses no proxy, so it reaches only the addresses that a test gives it.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ pub const ESCAPE: &str = "\u{E00C}";
 
 pub struct Browser {
     session: String,
+    downloads: PathBuf,
     _driver: Running,
 }
 
@@ -59,10 +60,13 @@ impl Browser {
             "--disable-component-update",
             &profile,
         ];
+        let downloads = directory.join("downloads");
+        let options = json!({ "args": arguments, "prefs": { "download.default_directory": downloads } });
         let wanted = json!({
-            "acceptInsecureCerts": true, "goog:chromeOptions": { "args": arguments }, "goog:loggingPrefs": { "browser": "ALL" },
+            "acceptInsecureCerts": true, "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "ALL" },
         });
-        let mut browser = Self { session: format!("http://127.0.0.1:{port}/session"), _driver: driver };
+        let mut browser =
+            Self { session: format!("http://127.0.0.1:{port}/session"), downloads, _driver: driver };
         let begun = browser.post("", &json!({ "capabilities": { "alwaysMatch": wanted } }))?;
         browser.session += &format!("/{}", begun["sessionId"].as_str().context("the session has no id")?);
         browser.resize(1280, 900).map(|()| browser)
@@ -130,6 +134,26 @@ impl Browser {
             // The page may have replaced the element meanwhile.
             let clicked = self.post(&format!("/element/{id}/click"), &json!({}));
             Ok(clicked.map_or_else(|error| Look::NotYet(format!("{error:#}")), |_| Look::Done(())))
+        })
+    }
+
+    /// Types into the field of the open dialog whose label begins with this text. A chooser of files takes a path.
+    pub fn fill(&self, label: &str, text: &str) -> Result<()> {
+        let found = self.value(&format!(
+            "[...document.querySelectorAll('dialog label')].find((one) => one.innerText.startsWith({}))?.control",
+            json!(label)
+        ))?;
+        let id = found.as_object().and_then(|element| element.values().next()?.as_str());
+        let id = id.with_context(|| format!("the dialog has no field {label:?}"))?;
+        self.post("/execute/sync", &json!({ "script": "arguments[0].value = ''", "args": [found] }))?;
+        self.post(&format!("/element/{id}/value"), &json!({ "text": text })).map(drop)
+    }
+
+    /// Waits until the browser has saved a text file, and returns its content.
+    pub fn downloaded(&self, name: &str) -> Result<String> {
+        until(&format!("the download of {name}"), DEADLINE, || {
+            let text = fs::read_to_string(self.downloads.join(name)).unwrap_or_default();
+            Ok(if text.is_empty() { Look::NotYet(self.text("body")?) } else { Look::Done(text) })
         })
     }
 

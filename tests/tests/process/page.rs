@@ -1,5 +1,10 @@
 //! The web page, in Chromium. With `XSAN_KEEP=1`, the cluster's directory keeps the screenshots.
 
+#[path = "page/daily_work.rs"]
+mod daily_work;
+#[path = "page/objects.rs"]
+mod objects;
+
 use std::fs;
 
 use serde_json::{Value, json};
@@ -76,6 +81,9 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     for (label, text) in [
         ("Buckets", "no buckets"),
         ("File systems", "no file systems"),
+        ("NVMe hosts", "no NVMe hosts"),
+        ("Backups", "no schedules"),
+        ("Mirrors", "no peers"),
         ("Tasks", "No long work"),
         ("Events", "node-joined"),
     ] {
@@ -98,6 +106,8 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     browser.click("Cancel").and_then(|()| browser.click("Overview")).unwrap();
     cluster.restart(2).and_then(|()| cluster.wait_healthy(RESYNC_DEADLINE)).unwrap();
     browser.wait_text("main", "All data has the replicas").unwrap();
+    // The failure and its end are one entry.
+    browser.click("Events").and_then(|()| browser.wait_text(".timeline", ", node node-003 is up.")).unwrap();
 
     ["Nodes", "Start maintenance: node-002"].into_iter().for_each(|label| browser.click(label).unwrap());
     browser.wait_text("dialog[open]", "would be accepted").unwrap();
@@ -106,7 +116,7 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     photograph(&browser, &cluster, "dry-run");
     assert!(!cluster.status().unwrap().nodes[1].maintenance);
     browser.click("Start maintenance").unwrap();
-    browser.wait_text("section[aria-label=node-002]", "End maintenance").unwrap();
+    browser.wait_text("table[aria-label=Nodes]", "End maintenance").unwrap();
     assert!(cluster.status().unwrap().nodes[1].maintenance);
     let share = "((meter) => meter.firstChild.offsetWidth / meter.offsetWidth)(document.querySelector('[aria-label^=Used]'))";
     assert!(browser.value(share).unwrap().as_f64().unwrap() < 0.2, "the bar of a nearly empty store is long");
@@ -154,6 +164,8 @@ fn the_web_port_obeys_tickets_and_roles() {
     cluster.run("cluster secure --yes").and_then(|_| cluster.log_in()).unwrap();
     cluster.create_user("ci", &["--role", "tenant", "--prefix", "ci-"]).unwrap();
     let ([_, admin], [_, tenant]) = (link(&cluster, "admin"), link(&cluster, "ci"));
+    cluster.run("bucket create secret").and_then(|_| cluster.run("key create secret")).unwrap();
+    objects::check_rights(&cluster, &tls);
     let mut forged = admin.clone();
     forged.replace_range(30..31, if admin[30..].starts_with('A') { "B" } else { "A" });
     let views = [
@@ -167,6 +179,21 @@ fn the_web_port_obeys_tickets_and_roles() {
         "buckets",
         "tasks",
         "events",
+        "family?name=secret",
+        "file_systems",
+        "file_snapshots?name=",
+        "objects?bucket=secret",
+        "versions?bucket=secret",
+        "space",
+        "links",
+        "devices?name=node-001",
+        "users",
+        "keys",
+        "quotas",
+        "nvme",
+        "mirrors",
+        "peers",
+        "audit",
     ];
     for path in views.map(|view| format!("api/{view}")).iter().map(String::as_str).chain(["metrics"]) {
         for (base, ticket) in [(&plain, None), (&tls, None), (&plain, Some(&*admin)), (&tls, Some(&*forged))]
@@ -177,6 +204,17 @@ fn the_web_port_obeys_tickets_and_roles() {
         assert_eq!(ask(&format!("{tls}/{path}"), Some(&admin), None).0, 200, "{path}");
         let (status, body) = ask(&format!("{tls}/{path}"), Some(&tenant), None);
         assert!(status == 403 || status == 200 && !body.contains("secret"), "{path}: {status} {body}");
+    }
+    // These leave both volumes alone, also the one with a mistyped field.
+    for (name, field, status) in
+        [("secret", "dry_run", 403), ("ci-1", "dry_run", 200), ("ci-1", "dryrun", 400)]
+    {
+        let action = json!({ "action": "delete_volume", "name": name, field: true });
+        assert_eq!(
+            ask(&format!("{tls}/api/action"), Some(&tenant), Some(action)).0,
+            status,
+            "{name} {field}"
+        );
     }
     let act = |ticket: Option<&str>, name| ask(&format!("{tls}/api/action"), ticket, delete(name)).0;
     assert_eq!(

@@ -1,35 +1,78 @@
 // Chooses the view from the address, and keeps its sources fresh while the tab is visible.
 
-import { forgetTicket, get, session, takeTicket } from './api.js';
-import * as lists from './lists.js';
-import { overview } from './overview.js';
-import { badge, failure, h, note, section, show } from './widgets.js';
+import { forgetTicket, get, isTenant, refusal, session, takeTicket, ticket } from './api.js';
+import { timeOfDay } from './format.js';
+import { access } from './views/access.js';
+import { audit } from './views/audit.js';
+import { bucket, buckets, versions } from './views/buckets.js';
+import { events } from './views/events.js';
+import { files, fs } from './views/files.js';
+import { node, nodes } from './views/nodes.js';
+import { nvme } from './views/nvme.js';
+import { overview } from './views/overview.js';
+import { policies } from './views/policies.js';
+import { backups, mirrors } from './views/protection.js';
+import { tasks } from './views/tasks.js';
+import { volume } from './views/volume.js';
+import { volumes } from './views/volumes.js';
+import { badge, byId, failure, h, note, section, show, title } from './widgets.js';
 
-const VIEWS = { overview, ...lists };
+const seesAll = () => !isTenant();
+/**
+ * The label of each link, its views, and whether the user's role sees them. The link opens the first view.
+ * @type {[string, Record<string, (argument: string) => View>, (() => boolean)?][]}
+ */
+const SECTIONS = [
+  ['Overview', { overview }],
+  ['Nodes', { nodes, node }, seesAll],
+  ['Volumes', { volumes, volume }],
+  ['Buckets', { buckets, bucket, versions }],
+  ['File systems', { files, fs }],
+  ['Policies', { policies }],
+  ['NVMe hosts', { nvme }],
+  ['Backups', { backups }, seesAll],
+  ['Mirrors', { mirrors }, seesAll],
+  ['Access', { access }],
+  ['Tasks', { tasks }],
+  ['Events', { events }],
+  ['Audit', { audit }, () => session.role === 'operator'],
+];
 const CREDENTIALS_NEEDED = 130;
 // The pause between two answers. A slow answer makes it longer, so that open pages leave a node time.
 const PAUSE_MS = 2000;
 const PAUSE_FACTOR = 2;
 
-const main = document.querySelector('main');
-const byId = (id) => document.getElementById(id);
+const main = byId('view');
 /** Ends the requests of the present view. */
-let leave = () => {};
-let lastStatus;
+let requests = new AbortController();
+/** @type {{ status: Status, unixMs: number } | undefined} */
+let last;
 
+/** @param {Refusal} error */
 function showLogin(error) {
-  leave();
-  lastStatus = undefined;
-  ['session', 'health', 'stale'].forEach((id) => byId(id).replaceChildren());
+  requests.abort();
+  last = undefined;
+  for (const id of ['sections', 'session', 'health', 'stale']) show(byId(id));
   document.body.classList.remove('is-stale');
+  /** @param {{ target: HTMLInputElement }} event */
   const enter = (event) => {
-    const ticket = event.target.value.trim().match(/([\w-]{100,})$/)?.[1];
-    if (ticket) location.replace(`#ticket=${ticket}`);
+    const given = event.target.value.trim().match(/([\w-]{100,})$/)?.[1];
+    if (given) location.replace(`#ticket=${given}`);
   };
-  main.replaceChildren(section('Sign in',
-    h('p', {}, 'Run ', h('code', {}, 'xsan-cli page'), ' as root on a node, or with your credentials. Open a link that it prints, or paste it here.'),
-    h('p', {}, h('input', { type: 'password', autocomplete: 'off', 'aria-label': 'Link or ticket', oninput: enter })),
-    sessionStorage.getItem('ticket') && failure(error)));
+  main.replaceChildren(
+    title('Sign in'),
+    section(
+      h(
+        'p',
+        {},
+        'Run ',
+        h('code', {}, 'xsan-cli page'),
+        ' as root on a node, or with your credentials. Open a link that it prints, or paste it here.',
+      ),
+      h('p', {}, h('input', { type: 'password', autocomplete: 'off', 'aria-label': 'Link or ticket', oninput: enter })),
+      ticket() && failure(error),
+    ),
+  );
 }
 
 function showSession() {
@@ -37,90 +80,134 @@ function showSession() {
     forgetTicket();
     open();
   };
-  byId('session').replaceChildren();
-  show(byId('session'),
+  show(
+    byId('session'),
     session.who ? `${session.who}, ${session.role}` : 'open cluster: this page only reads',
-    sessionStorage.getItem('ticket') && h('button', { onclick: signOut }, 'Sign out'));
+    ticket() && h('button', { onclick: signOut }, 'Sign out'),
+  );
 }
 
-function showStatus(status, error) {
-  const since = status && ` This is the state of ${status.seen.toLocaleTimeString('sv')}.`;
-  show(byId('stale'), error && [`The ${error.message}; ${error.remedy}.`, since]);
+/** @param {Refusal} [error] */
+function showStatus(error) {
+  show(
+    byId('stale'),
+    error && [`The ${error.message}; ${error.remedy}.`, last && ` This is the state of ${timeOfDay(last.unixMs)}.`],
+  );
   document.body.classList.toggle('is-stale', Boolean(error));
-  if (!status) return;
-  const health = error ? 'unknown' : status.health;
-  document.title = `${status.cluster_id}: ${health} · XSAN`;
-  show(byId('cluster'), status.cluster_id);
+  if (!last) return;
+  last.status.isStale = Boolean(error);
+  const health = error ? 'unknown' : last.status.health;
+  document.title = `${last.status.cluster_id}: ${health} · XSAN`;
+  show(byId('cluster'), last.status.cluster_id);
   show(byId('health'), badge(health));
 }
 
-/** Asks for one source again and again, until `signal` ends that. A change asks again at once. */
-async function follow(path, query, signal, onAnswer) {
-  let wake, isChanged;
+/**
+ * Calls `ask` again and again, until `signal` ends that. A change calls it again at once.
+ * @type {(signal: AbortSignal, ask: () => Promise<void>) => Promise<void>}
+ */
+async function follow(signal, ask) {
+  let [wake, isChanged] = [() => {}, false];
   const onChange = () => {
     isChanged = true;
-    wake?.();
+    wake();
   };
   addEventListener('changed', onChange, { signal });
   document.addEventListener('visibilitychange', onChange, { signal });
   while (!signal.aborted) {
     const start = performance.now();
     isChanged = false;
-    if (!document.hidden) {
-      const [answer, error] = await get(path, query).then((answer) => [answer], (error) => [undefined, error]);
-      if (!signal.aborted) onAnswer(answer, error);
-    }
+    if (!document.hidden) await ask();
     if (isChanged) continue;
     await new Promise((resolve) => {
-      wake = resolve;
-      setTimeout(resolve, Math.max(PAUSE_MS, PAUSE_FACTOR * Math.min(performance.now() - start, PAUSE_MS * 2)));
+      wake = () => resolve(null);
+      setTimeout(wake, Math.max(PAUSE_MS, PAUSE_FACTOR * Math.min(performance.now() - start, PAUSE_MS * 2)));
+    });
+  }
+}
+
+/** Returns the view of the address, and marks its link. */
+function chooseView() {
+  const [, name = '', argument = ''] = location.hash.match(/^#(\w+)(?:\/(.*))?$/) ?? [];
+  const sections = SECTIONS.filter(([, , isSeen]) => isSeen?.() ?? true);
+  const found = sections.find(([, views]) => Object.hasOwn(views, name));
+  const [current] = found ?? sections[0];
+  show(
+    byId('sections'),
+    sections.map(([label, views]) =>
+      h('a', { href: `#${Object.keys(views)[0]}`, 'aria-current': label === current && 'page' }, label),
+    ),
+  );
+  return found ? found[1][name](new URLSearchParams(`a=${argument}`).get('a') ?? '') : overview();
+}
+
+/** @type {(view: View, signal: AbortSignal) => void} */
+function run(view, signal) {
+  /** @type {[Partial<Answers>, Map<string, Refusal>]} */
+  const [answers, errors] = [{ status: last?.status }, new Map()];
+  const content = h('div', { class: 'stack' });
+  const draw = () => {
+    const refusals = new Map(
+      [...errors.values()].filter((error) => error.number).map((error) => [error.message, error]),
+    );
+    show(
+      content,
+      view.render(answers) || (!refusals.size && note('Loading…')),
+      [...refusals.values()].map((error) => section(failure(error))),
+    );
+  };
+  main.replaceChildren();
+  show(main, view.head, content);
+  draw();
+  // Answers that arrive together are drawn once.
+  let frame = 0;
+  const drawSoon = () => {
+    cancelAnimationFrame(frame);
+    frame = requestAnimationFrame(draw);
+  };
+  for (const event of ['changed', 'resize']) addEventListener(event, drawSoon, { signal });
+  for (const [path, query] of Object.entries({ status: {}, ...view.sources })) {
+    follow(signal, async () => {
+      const [result] = await Promise.allSettled([get(/** @type {keyof Answers} */ (path), query)]);
+      const [answer, error] = result.status === 'fulfilled' ? [result.value] : [undefined, refusal(result.reason)];
+      if (signal.aborted) return;
+      if (error?.number === CREDENTIALS_NEEDED) return showLogin(error);
+      // A refusal ends the old answer. After silence it stays, below the notice about its age.
+      if (answer || error?.number) Object.assign(answers, { [path]: answer });
+      if (error) errors.set(path, error);
+      else errors.delete(path);
+      if (path === 'status') {
+        if (answer && answers.status) last = { status: answers.status, unixMs: Date.now() };
+        showStatus(error);
+      }
+      drawSoon();
     });
   }
 }
 
 async function open() {
-  leave();
+  requests.abort();
+  requests = new AbortController();
+  const { signal } = requests;
   takeTicket();
-  const requests = new AbortController();
-  leave = () => requests.abort();
-  try {
-    Object.assign(session, await get('session'));
-  } catch (error) {
-    if (requests.signal.aborted) return;
-    if (error.number === CREDENTIALS_NEEDED) return showLogin(error);
-    showStatus(lastStatus, error);
-    return setTimeout(() => requests.signal.aborted || open(), PAUSE_MS);
-  }
-  if (requests.signal.aborted) return;
-  showSession();
-  const [, wanted, argument] = location.hash.match(/^#(\w+)(?:\/(.*))?$/) ?? [];
-  const name = Object.hasOwn(VIEWS, wanted) ? wanted : 'overview';
-  for (const link of document.querySelectorAll('nav a')) {
-    link.ariaCurrent = link.hash === `#${name}` || link.hash === `#${name}s` ? 'page' : null;
-  }
-  const view = VIEWS[name](session, new URLSearchParams(`a=${argument ?? ''}`).get('a'));
-  const [answers, errors, content] = [{ status: lastStatus }, {}, h('div', { class: 'stack' })];
-  const draw = () => {
-    const refusals = Object.values(errors).filter((error) => error?.number);
-    show(content, view.render(answers) || (!refusals.length && note('Loading…')), refusals.map((error) => section(null, failure(error))));
-  };
-  main.replaceChildren(...[view.head, content].filter(Boolean));
-  draw();
-  for (const [path, query] of Object.entries({ status: {}, ...view.sources })) {
-    follow(path, query, requests.signal, (answer, error) => {
-      if (error?.number === CREDENTIALS_NEEDED) return showLogin(error);
-      // A refusal ends the old answer. After silence it stays, below the notice about its age.
-      if (answer || error.number) answers[path] = answer;
-      errors[path] = error;
-      if (path === 'status') {
-        if (answer) lastStatus = Object.assign(answer, { seen: new Date() });
-        else if (lastStatus) lastStatus.isStale = true;
-        showStatus(lastStatus, error);
-      }
-      draw();
-    });
+  const [result] = await Promise.allSettled([get('session')]);
+  if (signal.aborted) return;
+  if (result.status === 'fulfilled') {
+    if (result.value.who !== session.who) last = undefined;
+    Object.assign(session, result.value);
+    showSession();
+    run(chooseView(), signal);
+  } else if (result.reason.number === CREDENTIALS_NEEDED) {
+    showLogin(result.reason);
+  } else {
+    showStatus(result.reason);
+    setTimeout(() => signal.aborted || open(), PAUSE_MS);
   }
 }
 
-addEventListener('hashchange', () => open().then(() => main.focus({ preventScroll: true })));
+addEventListener('hashchange', async () => {
+  await open();
+  scrollTo(0, 0);
+  main.focus({ preventScroll: true });
+});
 open();

@@ -1,125 +1,171 @@
-// Elements and formats that all views share.
+// Elements that all views share.
 // Invariant: text becomes a text node, never markup. The page's policy forbids innerHTML.
 
-const flat = (children) => children.flat(Infinity).filter((child) => child != null && child !== false);
+import { percent } from './format.js';
 
-function fill(element, attributes, children) {
+/** @typedef {Record<string, string | number | boolean | Nothing | ((event: never) => unknown)>} Attributes */
+
+/** The elements with handlers, and the handlers that `show` carries over to one that stays. */
+const INTERACTIVE = 'button, details, figure';
+const HANDLERS = ['onclick', 'ontoggle', 'onpointermove', 'onpointerleave', 'onkeydown', 'onblur'];
+
+/** @type {(content: Content) => Node[]} */
+function nodes(content) {
+  if (Array.isArray(content)) return content.flatMap(nodes);
+  if (content instanceof Node) return [content];
+  return content || content === 0 ? [new Text(`${content}`)] : [];
+}
+
+/** @type {(element: HTMLElement | SVGElement, name: string, value: string) => void} */
+function setAttribute(element, name, value) {
+  // The page's policy forbids the attribute, and allows the property.
+  if (name === 'style') element.style.cssText = value;
+  else element.setAttribute(name, value);
+}
+
+/** @type {<E extends HTMLElement | SVGElement>(element: E, attributes: Attributes, children: Content) => E} */
+const fill = (element, attributes, children) => {
   for (const [name, value] of Object.entries(attributes)) {
-    if (typeof value === 'function') element[name] = value;
-    else if (value != null && value !== false) element.setAttribute(name, value === true ? '' : value);
+    if (typeof value === 'function') Reflect.set(element, name, value);
+    else if (value != null && value !== false) setAttribute(element, name, value === true ? '' : `${value}`);
   }
-  element.append(...flat(children));
+  element.append(...nodes(children));
   return element;
-}
-
-export const h = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
-const svg = (tag, attributes, ...children) => fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children);
-
-/** Gives `parent` these children, and keeps those that are equal. So focus, selection and scrolling stay. */
-export function show(parent, ...children) {
-  const wanted = flat(children).map((child) => (child instanceof Node ? child : new Text(child)));
-  wanted.forEach((next, index) => {
-    const present = parent.childNodes[index];
-    if (!present) return parent.append(next);
-    if (present === next) return;
-    if (next instanceof Text || !present.cloneNode().isEqualNode(next.cloneNode())) {
-      if (!present.isEqualNode(next)) present.replaceWith(next);
-    } else {
-      present.onclick = next.onclick;
-      show(present, [...next.childNodes]);
-    }
-  });
-  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
-}
-
-export const count = (number, noun) => `${number.toLocaleString('en')} ${noun}${number === 1 ? '' : 's'}`;
-export const rate = (number) => number.toLocaleString('en', { maximumFractionDigits: number < 10 ? 1 : 0 });
-export const percent = (share) => `${Math.round(100 * share)} %`;
-export const time = (unixMs) => new Date(unixMs).toLocaleString('sv');
-const short = (number) => String(Number(number.toPrecision(number >= 1000 ? 4 : 3)));
-
-export function bytes(number) {
-  if (number == null) return '?';
-  const unit = Math.max(0, Math.min(5, Math.floor(Math.log2(number) / 10)));
-  return `${unit ? short(number / 1024 ** unit) : Math.round(number)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit]}`;
-}
-
-export function latency(us) {
-  if (us == null) return '–';
-  return us < 999.5 ? `${Math.round(us)} µs` : us < 999500 ? `${short(us / 1e3)} ms` : `${short(us / 1e6)} s`;
-}
-
-export function duration(ms) {
-  const units = [[31536e6, 'year'], [864e5, 'day'], [36e5, 'hour'], [6e4, 'minute']];
-  const [size, name] = units.find(([size]) => ms >= 2 * size) ?? [1000, 'second'];
-  return count(Math.round(ms / size), name);
-}
-
-const TONES = {
-  good: ['healthy', 'up', 'ok', 'running'],
-  info: ['info', 'leader', 'voter', 'maintenance', 'leaving', 'resyncing', 'waiting', 'reversing', 'standby', 'starting', 'paused'],
-  warning: ['warning', 'degraded', 'unknown', 'incomplete', 'stalled', 'interrupted', 'fenced', 'errors', 'late', 'failing', 'failover'],
 };
 
-/** A state. One that no list has is an error. */
-export const badge = (word) =>
-  h('span', { class: `badge ${Object.keys(TONES).find((tone) => TONES[tone].includes(word)) ?? 'error'}` }, word);
+/** @type {<T extends keyof HTMLElementTagNameMap>(tag: T, attributes?: Attributes, ...children: Content[]) => HTMLElementTagNameMap[T]} */
+export const h = (tag, attributes = {}, ...children) => fill(document.createElement(tag), attributes, children);
+/** @type {(tag: string, attributes: Attributes, ...children: Content[]) => SVGElement} */
+export const svg = (tag, attributes, ...children) =>
+  fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children);
+/** @param {string} id One that index.html has. */
+export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
-export function meter(share, label, tone = share > 0.95 ? 'error' : share > 0.85 ? 'warning' : '') {
-  const bar = h('span');
-  bar.style.width = `${100 * Math.min(share || 0, 1)}%`;
-  return h('span', { class: `meter ${tone}`, role: 'img', 'aria-label': `${label}: ${percent(share || 0)}` }, bar);
+/**
+ * The label names the row of a button. A button with the focus must not become that of another row.
+ * @type {(a: Element, b: Element) => boolean}
+ */
+const isAlike = (a, b) => a.tagName === b.tagName && a.ariaLabel === b.ariaLabel;
+
+/** @type {(present: Element, next: Element) => void} */
+function takeHandlers(present, next) {
+  for (const name of HANDLERS) Reflect.set(present, name, Reflect.get(next, name));
 }
 
+/** @type {(present: HTMLElement | SVGElement, next: Element) => void} */
+function update(present, next) {
+  if (present.matches(INTERACTIVE)) takeHandlers(present, next);
+  // Most of a view stays the same, and the browser compares far faster than this walk.
+  if (present.isEqualNode(next)) {
+    const sources = next.querySelectorAll(INTERACTIVE);
+    for (const [index, element] of present.querySelectorAll(INTERACTIVE).entries())
+      takeHandlers(element, sources[index]);
+    return;
+  }
+  for (const name of present.getAttributeNames()) if (!next.hasAttribute(name)) present.removeAttribute(name);
+  for (const { name, value } of next.attributes)
+    if (present.getAttribute(name) !== value) setAttribute(present, name, value);
+  show(present, [...next.childNodes]);
+}
+
+/**
+ * Gives `parent` this content, and keeps the elements that it can. So focus, selection and scrolling stay.
+ * @param {Element} parent
+ * @param {Content[]} children
+ */
+export function show(parent, ...children) {
+  const [present, wanted] = [[...parent.childNodes], nodes(children)];
+  for (const [index, next] of wanted.entries()) {
+    const old = present[index];
+    const isElement = old instanceof HTMLElement || old instanceof SVGElement;
+    if (!old) parent.append(next);
+    else if (isElement && next instanceof Element && isAlike(old, next)) update(old, next);
+    else if (!old.isEqualNode(next)) old.replaceWith(next);
+  }
+  for (const old of present.slice(wanted.length)) old.remove();
+}
+
+const TONES = Object.entries({
+  good: 'healthy up ok running',
+  info: 'info leader voter maintenance leaving resyncing waiting reversing standby starting paused',
+  warning: 'warning degraded unknown incomplete stalled interrupted fenced isolated errors late failing failover',
+});
+
+/** @param {string} state One that no list has is an error. */
+export const toneOf = (state) => TONES.find(([, states]) => states.split(' ').includes(state))?.[0] ?? 'error';
+/** @param {string} word */
+export const badge = (word, tone = toneOf(word)) => h('span', { class: `badge ${tone}` }, word);
+
+/** @type {(share: number, label: string, tone?: string) => HTMLElement} */
+export const meter = (share, label, tone = share > 0.95 ? 'error' : share > 0.85 ? 'warning' : '') =>
+  h(
+    'span',
+    { class: `meter ${tone}`, role: 'img', 'aria-label': `${label}: ${percent(share || 0)}` },
+    h('span', { style: `width: ${100 * Math.min(share || 0, 1)}%` }),
+  );
+
+/** @param {Content} text */
 export const note = (text) => h('p', { class: 'dim' }, text);
-export const section = (title, ...children) => h('section', {}, title && h('h2', {}, title), children);
-export const facts = (pairs) => h('dl', { class: 'facts' }, pairs.filter(Boolean).map(([name, value]) => [h('dt', {}, name), h('dd', {}, value)]));
-export const volumeLink = (name) => h('a', { href: `#volume/${encodeURIComponent(name)}` }, name);
+/** @param {Content[]} children The first one stands on the left, and the others on the right. */
+export const bar = (...children) => h('div', { class: 'bar' }, children);
+/** @type {(text: Content, ...controls: Content[]) => HTMLElement} */
+export const title = (text, ...controls) => bar(h('h1', {}, text), controls);
+/** @type {(text: Content, ...controls: Content[]) => HTMLElement} */
+export const heading = (text, ...controls) => bar(h('h2', {}, text), controls);
+/** @param {Content[]} children */
+export const section = (...children) => h('section', {}, children);
+/** @param {Content[]} children */
+export const columns = (...children) => h('div', { class: 'columns' }, children);
+/** @param {([string, Content] | Nothing)[]} pairs */
+export const facts = (pairs) =>
+  h(
+    'dl',
+    { class: 'facts' },
+    pairs.map((pair) => pair && [h('dt', {}, pair[0]), h('dd', {}, pair[1])]),
+  );
+/** @param {[string, Content][]} pairs */
+export const tiles = (pairs) =>
+  h(
+    'dl',
+    { class: 'tiles' },
+    pairs.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
+  );
+/** @type {(view: string, argument: string) => string} */
+export const hashOf = (view, argument) => `#${view}/${encodeURIComponent(argument)}`;
+/** @type {(view: string, argument: string, text?: string) => HTMLElement} */
+export const link = (view, argument, text = argument) => h('a', { href: hashOf(view, argument) }, text);
 
-/** `columns` has a title, a function that makes the cell of a row, and optionally its class. */
-export function table(label, rows, columns, empty) {
-  if (!rows.length) return empty && note(empty);
-  const head = columns.map(([title, , kind]) => h('th', { scope: 'col', class: kind }, title));
-  const body = rows.map((row) => h('tr', {}, columns.map(([, cell, kind]) => h('td', { class: kind }, cell(row) ?? '–'))));
-  return h('div', { class: 'scroll' }, h('table', { 'aria-label': label }, h('thead', {}, h('tr', {}, head)), h('tbody', {}, body)));
+/** @param {Refusal} error */
+export const failure = ({ number, message, remedy }) =>
+  h(
+    'div',
+    { class: 'finding error' },
+    h('p', {}, number ? `Error ${number}: ` : '', message),
+    remedy && note(`What to do: ${remedy}`),
+  );
+
+const ANNOUNCED_MS = 6000;
+let announcement = 0;
+
+/** @param {string} text */
+export function announce(text) {
+  show(byId('done'), text);
+  clearTimeout(announcement);
+  announcement = setTimeout(() => show(byId('done')), ANNOUNCED_MS);
 }
 
-export const failure = (error) =>
-  h('div', { class: 'finding error' },
-    h('p', {}, error.number ? `Error ${error.number}: ` : '', error.message),
-    error.remedy && note(`What to do: ${error.remedy}`));
-
-/** The last hour. `lines` has a name, and a function that gives the value of a step. A missing step is a gap. */
-export function chart(title, history, lines, format) {
-  const hourMs = 36e5;
-  const top = Math.max(0, ...lines.flatMap(([, value]) => history.steps.map(value))) * 1.1;
-  const paths = lines.map(([, value], index) => {
-    let last = Infinity;
-    const points = history.steps.filter((step) => value(step) != null).map((step) => {
-      const point = `${(1000 - (1000 * step.age_ms) / hourMs).toFixed(1)} ${(98 - (98 * value(step)) / (top || 1)).toFixed(1)}`;
-      const isGap = last - step.age_ms > history.step_ms;
-      last = step.age_ms;
-      return isGap ? `M${point}h-4L${point}` : `L${point}`;
-    });
-    return svg('path', { class: index ? 'second' : 'first', d: points.join('') });
-  });
-  const now = history.steps.at(-1);
-  const legend = lines.map(([name, value], index) =>
-    h('span', { class: index ? 'second' : 'first' }, `${name} ${now ? format(value(now)) : '–'}`));
-  return h('figure', {},
-    h('figcaption', {}, h('span', {}, title), legend),
-    svg('svg', { viewBox: '0 0 1000 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': `${title} in the last hour` }, paths),
-    h('div', { class: 'axis' }, h('span', {}, '1 hour ago'), h('span', {}, top ? `0 to ${format(top)}` : ''), h('span', {}, 'now')));
-}
-
-/** The reasons for the latency of one volume, as `xsan-debug why` gives them. */
-export function reasons(why, subject) {
-  const [first] = why.reasons;
-  const part = (cost) => `${percent(cost.us / why.us_mean)} ${cost.node ? `at ${cost.node}: ` : ''}${cost.description}`;
-  // Below this, no remedy is worth the work.
-  const isSlow = why.us_mean >= 5000;
-  return h('div', { class: `finding ${isSlow ? 'warning' : ''}` },
-    h('p', {}, subject, ` ${latency(why.us_mean)} for each of ${rate(why.operations_per_second)} operations per second`),
-    first && note(why.reasons.slice(0, 3).map(part).join(' · ')),
-    first && isSlow && note(`What to do: ${first.remedy}`));
+/** @type {(label: string, text: string) => HTMLElement} */
+export function copyable(label, text) {
+  /** @param {{ currentTarget: HTMLElement }} event */
+  const copy = ({ currentTarget }) =>
+    navigator.clipboard.writeText(text).then(
+      () => show(currentTarget, 'Copied'),
+      () => show(currentTarget, 'Copy it by hand'),
+    );
+  return h(
+    'div',
+    { class: 'copyable' },
+    bar(note(label), h('button', { type: 'button', onclick: copy }, 'Copy')),
+    h('code', {}, text),
+  );
 }

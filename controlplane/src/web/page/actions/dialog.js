@@ -1,0 +1,166 @@
+// The button of an action, and its dialog. The dialog shows a dry run, and the command that does the same.
+
+import { may, post, refresh, refusal } from '../api.js';
+import { shell } from '../format.js';
+import { announce, byId, copyable, failure, h, note, show } from '../widgets.js';
+import { input, read } from './fields.js';
+
+/** A dry run begins after this time without typing. */
+const TYPING_PAUSE_MS = 400;
+
+export const dialog = /** @type {HTMLDialogElement} */ (byId('dialog'));
+// A closed dialog keeps no secret.
+dialog.addEventListener('close', () => dialog.open || dialog.replaceChildren());
+
+/**
+ * @param {string} title
+ * @param {Content} content
+ * @param {HTMLButtonElement} [submit]
+ */
+export function openDialog(title, content, submit) {
+  const close = h('button', { type: 'button', onclick: () => dialog.close() }, submit ? 'Cancel' : 'Close');
+  const form = h(
+    'form',
+    {},
+    h('h2', { id: 'question' }, title),
+    content,
+    h('div', { class: 'buttons' }, close, submit),
+  );
+  dialog.replaceChildren(form);
+  if (!dialog.open) dialog.showModal();
+  const first = /** @type {HTMLElement | null} */ (form.querySelector('input, select')) ?? close;
+  first.focus();
+  if (first instanceof HTMLInputElement && first.type === 'text') first.selectionStart = first.value.length;
+  return form;
+}
+
+/** @param {{ refusal?: Refusal, is_tried?: boolean }} answer */
+function verdict(answer) {
+  if (answer.refusal)
+    return [h('p', { class: 'outcome error' }, 'Dry run: it would be refused.'), failure(answer.refusal)];
+  if (answer.is_tried === false)
+    return h('p', { class: 'outcome' }, 'Dry run: you may ask for this. The cluster checks the rest when you confirm.');
+  return h('p', { class: 'outcome good' }, 'Dry run: it would be accepted.');
+}
+
+/** @param {Field[]} fields */
+function inputs(fields) {
+  const [usual, rare] = [false, true].map((isRare) =>
+    fields.filter((field) => Boolean(field.isRare) === isRare).map(input),
+  );
+  return [
+    h('div', { class: 'fields' }, usual),
+    rare.length > 0 && h('details', {}, h('summary', {}, 'More options'), h('div', { class: 'fields' }, rare)),
+  ];
+}
+
+/** @type {<T>(question: Question<T>, answer: T, form: HTMLFormElement) => void} */
+const finish = ({ done, result, next }, answer, form) => {
+  const text = typeof done === 'string' ? done : done(answer);
+  if (result) {
+    openDialog(text, result(answer));
+  } else {
+    if (form.isConnected) dialog.close();
+    announce(text);
+  }
+  if (next) location.assign(next);
+  else refresh();
+};
+
+/**
+ * @template T
+ * @param {string} action
+ * @param {Question<T>} question
+ */
+function ask(action, question) {
+  const { title, text, fields = [], given, plan, program = 'xsan-cli' } = question;
+  const [trial, command] = [h('div', { class: 'trial', role: 'status' }), h('div')];
+  const submit = h('button', { class: `main ${question.isDangerous ? 'error' : ''}` }, question.verb);
+  const form = openDialog(title, [text && h('p', {}, text), inputs(fields), command, trial], submit);
+  /** @param {boolean} dry_run */
+  const send = async (dry_run) => {
+    const { values, error } = read(form, fields);
+    if (error) throw error;
+    return post({ action, ...given, ...values, dry_run });
+  };
+  // Each edit begins a round. The answer for an earlier one is dropped.
+  let round = 0;
+  /** @param {number} own */
+  const tryOut = async (own) => {
+    if (own !== round || !form.isConnected) return;
+    const [answer, error] = await send(true).then(
+      (answer) => [answer],
+      (error) => [{ refusal: error }, error],
+    );
+    if (own !== round) return;
+    show(trial, verdict(answer), !error && plan?.(answer));
+    submit.disabled = Boolean(answer.refusal);
+  };
+  /** @param {number} pauseMs */
+  const onEdit = (pauseMs) => {
+    const { texts, flags, isComplete } = read(form, fields);
+    show(command, copyable('The same as a command', shell([program, ...question.command(texts), ...flags])));
+    show(trial, note(isComplete ? 'Dry run…' : 'A dry run follows when the fields are complete.'));
+    submit.disabled = Boolean(plan);
+    round += 1;
+    if (isComplete) setTimeout(tryOut, pauseMs, round);
+  };
+  const oninput = () => onEdit(TYPING_PAUSE_MS);
+  form.oninput = oninput;
+  form.onsubmit = async (event) => {
+    event.preventDefault();
+    round += 1;
+    [submit.disabled, form.oninput] = [true, null];
+    show(trial, note('In progress. Closing this dialog does not stop it.'));
+    try {
+      finish(question, await send(false), form);
+    } catch (error) {
+      // The user may have closed the dialog meanwhile.
+      if (form.isConnected) show(trial, failure(refusal(error)));
+      else announce(`${title}: ${refusal(error).message}`);
+    }
+    [submit.disabled, form.oninput] = [false, oninput];
+  };
+  onEdit(0);
+}
+
+/**
+ * Makes a button, if the user's role allows its action. An error of `run` is shown.
+ * @param {string} action
+ * @param {string | [string, string]} label In a table, the name of the row follows, for screen readers.
+ * @param {(text: string) => unknown} run
+ */
+export function plainButton(action, label, run) {
+  const [text, subject] = [label].flat();
+  const onclick = () =>
+    Promise.resolve(text)
+      .then(run)
+      .catch((error) => openDialog(text, failure(error)));
+  return may(action) && h('button', { onclick, 'aria-label': subject && `${text}: ${subject}` }, text);
+}
+
+/**
+ * Like `plainButton`, with the dialog.
+ * @template [T=Record<string, string>]
+ * @param {string} action
+ * @param {string | [string, string]} label
+ * @param {() => Question<T> | Promise<Question<T>>} question
+ */
+export const button = (action, label, question) =>
+  plainButton(action, label, async (verb) => ask(action, { verb, ...(await question()) }));
+
+/**
+ * @param {string} action
+ * @param {{ noun: string, name: string, command: string, text: string, next?: string }} target `command` precedes `delete`.
+ */
+export const deleteButton = (action, { noun, name, command, text, next }) =>
+  button(action, ['Delete', name], () => ({
+    title: `Delete ${noun} ${name}?`,
+    text,
+    given: { name },
+    command: () => [...command.split(' '), 'delete', name],
+    verb: `Delete ${noun}`,
+    isDangerous: true,
+    done: `The ${noun} ${name} is deleted.`,
+    next,
+  }));

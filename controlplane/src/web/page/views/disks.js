@@ -1,0 +1,154 @@
+// The disks of one node: their use and their health, the unused disks of its host, and the changes of both.
+
+import { button } from '../actions/dialog.js';
+import { checkbox } from '../actions/fields.js';
+import { nodePlan } from '../actions/plans.js';
+import { may, session, ticket } from '../api.js';
+import { bytes, count, latency, list } from '../format.js';
+import { table } from '../lists.js';
+import { storeState } from '../pictures/racks.js';
+import { badge, h, hashOf, heading, meter, note, section } from '../widgets.js';
+
+const DETECTED = 'as the kernel reports it';
+
+/** @param {NodePlan} answer */
+const plan = (answer) => nodePlan(answer, true);
+
+/** @type {(unused: UnusedDisk[], value?: string) => Field[]} */
+const newDisk = (unused, value) => [
+  {
+    name: 'path',
+    label: 'Path of the new disk',
+    hint: '/dev/sdc',
+    value,
+    isRequired: true,
+    suggestions: unused.map((disk) => [disk.path, `${bytes(disk.size_bytes)} ${disk.model ?? disk.media}`]),
+  },
+  { name: 'media', label: 'Kind', flag: '--type', options: [DETECTED, 'ssd', 'hdd'], present: DETECTED },
+];
+
+/** @type {(node: string, unused: UnusedDisk[], path?: string) => Content} */
+const add = (node, unused, path) =>
+  button('add_device', path ? ['Add', path] : 'Add disk', () => ({
+    title: `Add a disk to ${node}`,
+    text: 'The node formats an empty disk, and refuses one that has content.',
+    fields: [...newDisk(unused, path), checkbox('is_cache', 'Use it as a cache', () => ['--role', 'cache'])],
+    given: { node },
+    command: ({ path }) => ['device', 'add', node, path],
+    done: ({ device, memory }) => `Disk ${device} is added. ${memory}`,
+  }));
+
+/** @type {(node: string, device: Device, unused: UnusedDisk[]) => Content} */
+function buttons(node, device, unused) {
+  const [old, hasStore] = [device.device, device.role === 'capacity'];
+  return [
+    device.role === 'capacity' && device.leaving
+      ? button('add_device', ['Keep', old], () => ({
+          title: `Cancel the removal of ${old}?`,
+          given: { node, path: old },
+          command: () => ['device', 'add', node, old],
+          done: `Disk ${old} stays.`,
+        }))
+      : hasStore &&
+        button('replace_device', ['Replace', old], () => ({
+          title: `Replace ${old} of ${node}`,
+          text: 'The node adds the new disk, moves the data off the old one, and then erases that.',
+          fields: newDisk(unused),
+          given: { node, old },
+          command: ({ path }) => ['device', 'replace', node, old, path],
+          plan,
+          done: 'The replacement has begun. "Tasks" shows its progress.',
+        })),
+    button('remove_device', ['Remove', old], () => ({
+      title: `Remove ${old} of ${node}?`,
+      text: 'The node moves all data off it, and then erases it.',
+      given: { node, path: old },
+      command: () => ['device', 'remove', node, old],
+      isDangerous: true,
+      plan,
+      done: `Disk ${old} is ${hasStore ? 'leaving' : 'removed'}.`,
+    })),
+  ];
+}
+
+/** @param {Device} device */
+function state(device) {
+  const own = device.role === 'capacity' ? storeState(device) : device.problem ? 'failed' : 'ok';
+  const warnings = device.disk?.warnings ?? [];
+  return [
+    badge(own === 'ok' && warnings.length ? 'failing' : own),
+    device.disk?.is_too_hot && [' ', badge('too hot', 'warning')],
+    [device.problem, ...warnings].map((text) => text && note(text)),
+  ];
+}
+
+/** @param {Device} device */
+function condition(device) {
+  const { wear_percent, celsius, media_errors, problem } = device.disk ?? {};
+  const checksums = device.role === 'capacity' ? device.checksum_errors : null;
+  return list([
+    wear_percent != null && `${wear_percent} % worn`,
+    celsius != null && `${celsius} °C`,
+    media_errors != null && count(media_errors, 'media error'),
+    checksums != null && count(checksums, 'checksum error'),
+    problem,
+  ]);
+}
+
+/** @type {(host: Host, unused?: UnusedDisk[]) => Content} */
+function unusedDisks({ name, page }, unused) {
+  if (name !== session.node) {
+    if (!page?.startsWith('https://')) return note('They are unknown while the node serves no page.');
+    const onclick = () => location.assign(`${page}#ticket=${ticket()}&${hashOf('node', name).slice(1)}`);
+    return [
+      note('Each node finds the disks of its own host.'),
+      h('button', { onclick }, `Find them on the page of ${name}`),
+    ];
+  }
+  return (
+    unused &&
+    table(
+      'Unused disks',
+      unused,
+      [
+        ['Disk', (disk) => disk.path],
+        ['Model', (disk) => list([disk.model, disk.serial]), 'long'],
+        ['Kind', (disk) => disk.media],
+        ['Size', (disk) => bytes(disk.size_bytes), 'number'],
+        ['Actions', (disk) => add(name, unused, disk.path), 'actions'],
+      ],
+      'The host has no further disk without partitions or a file system.',
+    )
+  );
+}
+
+/** @type {(host: Host, devices?: Device[], unused?: UnusedDisk[]) => Content} */
+export const disks = (host, devices, unused) => [
+  section(
+    heading('Disks', add(host.name, unused ?? [])),
+    devices &&
+      table(
+        'Disks',
+        devices,
+        [
+          ['Disk', (row) => [row.device, note(list([row.media, row.disk?.model, row.disk?.serial]))], 'long'],
+          ['State', state, 'long'],
+          [
+            'Used',
+            (row) =>
+              row.role === 'cache'
+                ? `cache of ${bytes(row.size_bytes)}`
+                : [
+                    `${bytes(row.used_bytes)} of ${bytes(row.capacity_bytes)}`,
+                    meter((row.used_bytes ?? 0) / row.capacity_bytes, 'Used'),
+                  ],
+          ],
+          ['Write p99', (row) => latency(row.role === 'cache' ? null : row.write_us_p99), 'number'],
+          ['Condition', condition, 'long'],
+          ['Actions', (row) => buttons(host.name, row, unused ?? []), 'actions'],
+        ],
+        'It has no disks.',
+      ),
+  ),
+  may('add_device') && section(heading('Unused disks'), unusedDisks(host, unused)),
+];

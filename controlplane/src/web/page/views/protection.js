@@ -1,0 +1,250 @@
+// The copies outside of the cluster: schedules of backups, and mirrors with their peers.
+
+import { button, deleteButton } from '../actions/dialog.js';
+import { checkbox, milliseconds, nameList, names, newName, sizeLimit, wholeNumber } from '../actions/fields.js';
+import { duration, interval, latency, list, time } from '../format.js';
+import { table } from '../lists.js';
+import { badge, copyable, heading, meter, note, section, title } from '../widgets.js';
+
+/** @param {Periodic} row */
+const state = ({ state, problem }) => [badge(state), problem && note(problem)];
+/** @type {Field} */
+const EVERY = { name: 'every_ms', label: 'Every', flag: '--every', parse: milliseconds };
+/** @type {Field} */
+const KEEP = { name: 'keep', label: 'Points to keep', flag: '--keep', parse: wholeNumber };
+
+/** @param {string} text */
+function timeOfDayMs(text) {
+  const [, hour, minute] = text.match(/^([01]?\d|2[0-3]):([0-5]\d)$/) ?? [];
+  if (!hour) throw new Error('is not a time such as 02:30');
+  return (60 * Number(hour) + Number(minute)) * 6e4;
+}
+
+const createSchedule = () =>
+  button('create_backup_schedule', 'Create schedule', () => ({
+    title: 'Create a schedule of backups',
+    text: 'The first backup begins at once. A directory needs its node. A bucket needs the settings of S3 under "More options"; the command reads those from the AWS_ variables.',
+    fields: [
+      newName(),
+      {
+        name: 'volumes',
+        label: 'Volumes, file systems:, buckets/',
+        hint: 'vm-1, home:, photos/',
+        isRequired: true,
+        parse: names,
+      },
+      {
+        name: 'repository',
+        label: 'Repository',
+        hint: '/mnt/backups or s3://backups/lab',
+        flag: '--repository',
+        isRequired: true,
+      },
+      { name: 'node', label: 'Node', hint: 'any', flag: '--node' },
+      { ...EVERY, present: '1d' },
+      { name: 'at_ms', label: 'At, in UTC', present: '00:00', flag: '--at', parse: timeOfDayMs },
+      { ...KEEP, hint: 'all' },
+      {
+        name: 'passphrase',
+        label: 'Passphrase',
+        hint: 'no encryption',
+        type: 'password',
+        flag: () => ['--key-file', 'FILE'],
+      },
+      { name: 'endpoint', label: 'Endpoint of S3', flag: '--endpoint', isRare: true },
+      { name: 'region', label: 'Region', isRare: true },
+      { name: 'access_key', label: 'Access key', isRare: true },
+      { name: 'secret_key', label: 'Secret key', type: 'password', isRare: true },
+      { name: 'ca_bundle', label: 'File of certificates on the nodes', isRare: true },
+      { ...checkbox('new_repository', 'Begin a further repository', '--new-repository'), isRare: true },
+    ],
+    command: ({ name, volumes }) => ['backup', 'schedule', 'create', name, ...names(volumes)],
+    verb: 'Create',
+    done: ({ name }) => `Schedule ${name} is created.`,
+  }));
+
+/** @param {Backup} schedule */
+const scheduleButtons = ({ name }) => [
+  button('run_backup_schedule', ['Back up now', name], () => ({
+    title: `Make the next backup of ${name} now?`,
+    given: { name },
+    command: () => ['backup', 'schedule', 'run', name],
+    done: `The backup of ${name} begins.`,
+  })),
+  deleteButton('delete_backup_schedule', {
+    noun: 'schedule',
+    name,
+    command: 'backup schedule',
+    text: 'Its points stay in their repository.',
+  }),
+];
+
+/** @returns {View} */
+export const backups = () => ({
+  head: title('Backups', createSchedule()),
+  sources: { mirrors: {} },
+  render: ({ mirrors }) =>
+    mirrors &&
+    section(
+      table(
+        'Schedules',
+        mirrors.backups,
+        [
+          ['Schedule', (row) => row.name],
+          ['State', state, 'long'],
+          ['Saves', (row) => list(row.volumes), 'long'],
+          ['Repository', (row) => row.repository, 'long'],
+          ['Every', (row) => interval(row.every_ms)],
+          ['Last backup', (row) => (row.point ? `${duration(row.age_ms)} ago` : 'none')],
+          ['Actions', scheduleButtons, 'actions'],
+        ],
+        'There are no schedules of backups.',
+      ),
+    ),
+});
+
+/** @param {Peer[]} peers */
+const createMirror = (peers) =>
+  button('create_mirror', 'Create mirror', () => ({
+    title: 'Create a mirror',
+    text: 'This cluster becomes its primary. Separate names by commas.',
+    fields: [
+      newName(),
+      { name: 'volumes', label: 'Volumes', parse: names, flag: names },
+      {
+        name: 'file_systems',
+        label: 'File systems',
+        parse: names,
+        flag: (text) => names(text).map((name) => `${name}:`),
+      },
+      nameList('object_stores', 'Object stores', '--store', ''),
+      { name: 'peer', label: 'To peer', flag: '--to', options: peers.map(({ name }) => name) },
+      { ...EVERY, value: '5min' },
+      sizeLimit('rate', 'Most data per second'),
+    ],
+    command: ({ name }) => ['mirror', 'create', name],
+    verb: 'Create',
+    done: ({ name }) => `Mirror ${name} is created.`,
+  }));
+
+/** @param {Mirror} mirror */
+function mirrorButtons({ name, role, peer, state, every_ms, bytes_per_second, keep }) {
+  const [isPrimary, pause] = [role === 'primary', state === 'paused' ? 'Resume' : 'Pause'];
+  return [
+    isPrimary &&
+      button('sync_mirror', ['Sync', name], () => ({
+        title: `Send a point of ${name} now?`,
+        given: { name },
+        command: () => ['mirror', 'sync', name],
+        done: `Mirror ${name} sends a point.`,
+      })),
+    role === 'standby' &&
+      button('promote_mirror', ['Promote', name], () => ({
+        title: `Make this cluster the primary of ${name}?`,
+        text: `Stop its clients at ${peer} first. That site sends its last writes, and becomes the standby.`,
+        given: { name },
+        command: () => ['mirror', 'promote', name],
+        isDangerous: true,
+        plan: ({ peer_problem }) => peer_problem && note(peer_problem),
+        done: `The failover of ${name} has begun.`,
+      })),
+    button('change_mirror', [pause, name], () => ({
+      title: `${pause} mirror ${name}?`,
+      text: 'It is paused while either site pauses it.',
+      given: { name, is_paused: state !== 'paused' },
+      command: () => ['mirror', pause.toLowerCase(), name],
+      done: `This site has ${pause.toLowerCase()}d mirror ${name}.`,
+    })),
+    button('change_mirror', ['Change', name], () => ({
+      title: `Change mirror ${name}`,
+      fields: isPrimary
+        ? [{ ...EVERY, present: interval(every_ms) }, sizeLimit('rate', 'Most data per second', bytes_per_second)]
+        : [{ ...KEEP, present: `${keep}` }],
+      text: isPrimary ? '' : 'A lower number deletes the oldest points.',
+      given: { name },
+      command: () => ['mirror', 'set', name],
+      done: `Mirror ${name} is changed.`,
+    })),
+    isPrimary &&
+      deleteButton('delete_mirror', {
+        noun: 'mirror',
+        name,
+        command: 'mirror',
+        text: 'Its points at this site are deleted. Its volumes stay.',
+      }),
+  ];
+}
+
+const pairButtons = () => [
+  button('create_peer_token', 'Invite peer', () => ({
+    title: 'Invite another cluster',
+    fields: [{ ...newName(), label: 'Its name here' }],
+    command: ({ name }) => ['peer', 'token', name],
+    verb: 'Create token',
+    done: 'The token is created',
+    /** @param {{ token: string, expires_unix_ms: number }} answer */
+    result: ({ token, expires_unix_ms }) =>
+      copyable(`Enter it under "Add peer" there, before ${time(expires_unix_ms)}`, token),
+  })),
+  button('add_peer', 'Add peer', () => ({
+    title: 'Add a peer',
+    text: '"Invite peer" on the page of the other cluster makes the token.',
+    fields: [
+      { ...newName(), label: 'Its name here' },
+      { name: 'token', label: 'Token', type: 'password', isRequired: true },
+    ],
+    command: ({ name }) => ['peer', 'add', name, 'TOKEN'],
+    done: ({ name }) => `Peer ${name} is added.`,
+  })),
+];
+
+/** @returns {View} */
+export const mirrors = () => ({
+  sources: { mirrors: {}, peers: {} },
+  render: ({ mirrors, peers }) =>
+    mirrors && [
+      title('Mirrors', peers?.[0] && createMirror(peers)),
+      section(
+        table(
+          'Mirrors',
+          mirrors.mirrors,
+          [
+            ['Name', (row) => row.name],
+            ['State', (row) => [state(row), row.percent != null && meter(row.percent / 100, 'Sent', '')], 'long'],
+            ['This site', (row) => row.role],
+            ['Peer', (row) => row.peer],
+            ['Members', (row) => list(row.members.map(({ name }) => name)), 'long'],
+            ['Newest point', (row) => (row.newest ? `${duration(row.age_ms)} old` : 'none')],
+            ['Actions', mirrorButtons, 'actions'],
+          ],
+          'There are no mirrors.',
+        ),
+      ),
+      section(
+        heading('Peers', pairButtons()),
+        peers
+          ? table(
+              'Peers',
+              peers,
+              [
+                ['Name', (row) => row.name],
+                ['Addresses', (row) => list(row.addresses, 3), 'long'],
+                ['Answer', (row) => row.problem ?? latency(row.answer_us), 'long'],
+                [
+                  'Actions',
+                  ({ name }) =>
+                    deleteButton('delete_peer', {
+                      noun: 'peer',
+                      name,
+                      command: 'peer',
+                      text: 'It must have no mirrors.',
+                    }),
+                  'actions',
+                ],
+              ],
+              'There are no peers. A mirror needs another cluster as its peer.',
+            )
+          : note('Asking the peers…'),
+      ),
+    ],
+});
