@@ -82,7 +82,7 @@ fn finds_a_fenced_writer() {
 
 #[test]
 fn finds_a_late_write_of_an_earlier_path() {
-    assert_found(&[Mutation::PathUnconfirmed], 6_000_028);
+    assert_found(&[Mutation::PathUnconfirmed], 6_000_045);
     assert_found(&[Mutation::FencedWriterKept], 6_000_019);
 }
 
