@@ -53,6 +53,7 @@ fn writes(sites: &Sites) -> Result<()> {
         source.fill(0, name, WRITTEN_BYTES as usize, 2)?;
     }
     source.run("mirror create vm mirrored --to site-b --every 1min")?;
+    sites.sync(0, "vm")?;
     let subjects = [
         ("no mirror", "plain", "pause"),
         ("the standby is paused", "mirrored", "pause"),
