@@ -143,10 +143,11 @@ fn each_alert_fires_for_its_fault() {
     fires("XsanScrapeFailing", &format!("instance='{}'", cluster.node(2).web()));
     cluster.kill_node(1).unwrap();
     fires("XsanNoLeader", "");
-    let read = std::thread::spawn(move || client.read(0, &mut [0; 4096]));
+    // A former leader reports that before its lease ends, and serves reads until then.
+    let reads = std::thread::spawn(move || while client.read(0, &mut [0; 4096]).is_ok() {});
     fires("XsanRequestsWaiting", "node='node-001'");
     cluster.kill_node(0).unwrap();
-    assert!(read.join().unwrap().is_err());
+    reads.join().unwrap();
     assert!(left.is_empty(), "no fault has fired {left:?}");
 }
 
