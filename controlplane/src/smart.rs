@@ -5,6 +5,8 @@
 mod report;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,16 +25,11 @@ const READ_INTERVAL: Duration = Duration::from_secs(300);
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
-/// These only read, and wake no sleeping disk. The logs have SCSI's errors, and ATA's limit of temperature.
-const ARGUMENTS: [&str; 7] = [
-    "--json=c",
-    "--nocheck=standby",
-    "--info",
-    "--health",
-    "--attributes",
-    "--log=error",
-    "--log=scttempsts",
-];
+/// These only read, and wake no sleeping disk. Before 7.2, smartctl does wake a SCSI disk.
+const ARGUMENTS: [&str; 5] = ["--json=c", "--nocheck=standby", "--info", "--health", "--attributes"];
+/// SCSI's errors, and ATA's limit of temperature and wear.
+/// NVMe needs none, and smartctl before 7.2 can crash an NVMe disk by reading its error log.
+const LOGS: [&str; 3] = ["--log=error", "--log=scttempsts", "--log=devstat,7"];
 /// The exit code of a shell that does not find its command.
 const NOT_FOUND: i32 = 127;
 
@@ -70,17 +67,36 @@ impl Smart {
     }
 }
 
+/// The arguments for the listed `path`, which lies on `disk`.
+///
+/// A container may have the disk only as `path`: `is_renamed`. Then smartctl cannot derive the type from the name.
+fn arguments(path: PathBuf, disk: PathBuf, is_renamed: bool) -> Vec<OsString> {
+    let is_nvme = disk.to_string_lossy().starts_with("/dev/nvme");
+    let mut all = Vec::from(ARGUMENTS.map(OsString::from));
+    if !is_nvme {
+        all.extend(LOGS.map(OsString::from));
+    }
+    if is_renamed && is_nvme {
+        all.push("--device=nvme".into());
+    } else if is_renamed && disk.to_string_lossy().starts_with("/dev/sd") {
+        all.push("--device=sat,auto".into());
+    }
+    all.push(OsString::from(if is_renamed { path } else { disk }));
+    all
+}
+
 async fn ask(command: &str, device: &str) -> Result<DiskReport, String> {
     let path = PathBuf::from(device);
-    let disk = tokio::task::spawn_blocking(move || disks::disk_below(&path).unwrap_or(path))
-        .await
-        .map_err(|error| error.to_string())?;
+    let all = tokio::task::spawn_blocking(move || {
+        let disk = disks::disk_below(&path).unwrap_or_else(|| path.clone());
+        let is_renamed =
+            !disk.exists() && path.metadata().is_ok_and(|found| found.file_type().is_block_device());
+        arguments(path, disk, is_renamed)
+    })
+    .await
+    .map_err(|error| error.to_string())?;
     let mut shell = Command::new("/bin/sh");
-    shell
-        .args(["-c", &format!("{command} \"$@\""), "sh"])
-        .args(ARGUMENTS)
-        .arg(disk)
-        .env("XSAN_DEVICE", device);
+    shell.args(["-c", &format!("{command} \"$@\""), "sh"]).args(all).env("XSAN_DEVICE", device);
     shell
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -102,4 +118,19 @@ async fn ask(command: &str, device: &str) -> Result<DiskReport, String> {
         return Err("smartctl is missing; install smartmontools, or set storage.smart_command".to_owned());
     }
     report::parse(&answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ARGUMENTS, LOGS, arguments};
+
+    #[test]
+    fn a_renamed_disk_gets_its_type_and_nvme_gets_no_logs() {
+        let tail = |disk: &str, is_renamed: bool| {
+            arguments("/dev/xsan-1".into(), disk.into(), is_renamed).split_off(ARGUMENTS.len())
+        };
+        assert_eq!(tail("/dev/nvme0n1", false), ["/dev/nvme0n1"]);
+        assert_eq!(tail("/dev/nvme0n1", true), ["--device=nvme", "/dev/xsan-1"]);
+        assert_eq!(tail("/dev/sdb", true).split_off(LOGS.len()), ["--device=sat,auto", "/dev/xsan-1"]);
+    }
 }

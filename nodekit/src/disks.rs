@@ -26,9 +26,13 @@ pub fn disk_below(path: &Path) -> Option<PathBuf> {
     let found = fs::metadata(path).ok()?;
     let number = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
     let directory = fs::canonicalize(host::disk_directory(number)).ok()?;
+    let is_multipath =
+        fs::read_to_string(directory.join("dm/uuid")).is_ok_and(|uuid| uuid.starts_with("mpath-"));
     match &Vec::from_iter(fs::read_dir(directory.join("slaves")).into_iter().flatten().flatten())[..] {
         [] => Some(Path::new("/dev").join(directory.file_name()?)),
-        [only] => disk_below(&Path::new("/dev").join(only.file_name())),
+        [first, others @ ..] if others.is_empty() || is_multipath => {
+            disk_below(&Path::new("/dev").join(first.file_name()))
+        }
         _ => None,
     }
 }

@@ -202,13 +202,10 @@ fn disks(all: &mut Families, reports: &[proto::DiskReport]) {
             labels,
             disk.problem.is_empty(),
         );
-        all.gauge(
-            "disk_failing",
-            "Whether the disk announces its failure",
-            labels,
-            !disk.warnings.is_empty(),
-        );
+        let is_failing = !disk.warnings.is_empty();
+        let failing = (is_failing || disk.problem.is_empty()).then_some(u64::from(is_failing));
         for (name, help, value) in [
+            ("disk_failing", "Whether the disk announces its failure", failing),
             ("disk_wear_percent", "The used part of its rated endurance", disk.wear_percent.map(u64::from)),
             ("disk_temperature_celsius", "The temperature of the disk", disk.celsius.map(u64::from)),
             ("disk_media_errors", "Its uncorrected reads and replaced sectors", disk.media_errors),
