@@ -96,6 +96,8 @@ pub struct MirrorView<'a> {
     pub age_ms: u64,
     /// Of the transfer in progress.
     pub percent: Option<u32>,
+    /// At the standby: the node that runs it.
+    pub worker: Option<&'a str>,
     pub every_ms: u64,
     pub late_after_ms: u64,
     pub bytes_per_second: Option<u64>,
@@ -140,6 +142,7 @@ impl<'a> MirrorView<'a> {
             newest: status.newest.as_ref().map(PointView::of),
             age_ms: status.age_ms,
             percent: status.percent,
+            worker: Some(status.worker.as_str()).filter(|name| !name.is_empty()),
             every_ms: settings.every_ms,
             late_after_ms: settings.late_after_ms,
             bytes_per_second: Some(settings.bytes_per_second).filter(|rate| *rate != 0),

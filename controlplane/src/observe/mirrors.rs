@@ -2,7 +2,7 @@
 
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
-use xsan_protocol::ids::VolumeId;
+use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::{MemberStatus, Mirror, MirrorPoint, MirrorRole, MirrorStatus, PointStatus};
 
 use super::survey::Survey;
@@ -48,6 +48,7 @@ pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStat
     let age_ms =
         newest.as_ref().map_or(unix_ms.saturating_sub(mirror.created_unix_ms), |newest| newest.age_ms);
     let at_peer = mirror.peer_in_term().filter(|seen| seen.is_busy).map(|seen| seen.percent);
+    let worker = mirror.transfer.as_ref().and_then(|transfer| transfer.worker);
     let rehearsal = mirror.rehearsal.clone().unwrap_or_default();
     let describe = |id: &u32| {
         let volume = state.map().volumes.get(&VolumeId(*id))?;
@@ -87,6 +88,7 @@ pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStat
         verification: mirror.verification.clone(),
         is_verifying: mirror.transfer.as_ref().is_some_and(|transfer| transfer.is_verification),
         left_out: Vec::new(),
+        worker: worker.map(|worker| state.node_name(NodeId(worker.node))).unwrap_or_default(),
     }
 }
 

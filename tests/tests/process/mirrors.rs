@@ -1,7 +1,7 @@
 //! Mirrors between two clusters: their commands and their members. `security::outsiders` has the rights of a peer.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use xsan_protocol::error::Code;
@@ -233,7 +233,9 @@ fn a_pool_arrives_with_its_later_files_while_a_node_of_each_site_is_dead() {
     };
     let first = add_file(&sites, "first.img", 1);
     ok(&sites.clusters[0], "mirror create vms --pool xsan-pool --to site-b --every 1h --rate 500KiB");
-    sites.wait_mirror(1, "vms", |status| status["percent"].as_u64().is_some_and(|done| done > 0)).unwrap();
+    sites
+        .wait_mirror(1, "vms", |status| status["percent"].as_u64() > Some(0) && status["worker"].is_string())
+        .unwrap();
     sites.clusters[0].kill_node(1).unwrap();
     sites.clusters[1].kill_node(2).unwrap();
     in_the_end(&sites.clusters[0], "mirror set vms --rate 50MiB");
@@ -241,6 +243,31 @@ fn a_pool_arrives_with_its_later_files_while_a_node_of_each_site_is_dead() {
     in_the_end(&sites.clusters[1], "mirror promote vms");
     assert_has(&sites.clusters[1], "xsan-pool/first.img", &first);
     assert_has(&sites.clusters[1], "xsan-pool/later.img", &later);
+}
+
+/// Regression: the limits of a volume delayed the last point, while no site served.
+#[test]
+fn a_failover_during_a_transfer_ignores_the_limits_of_clients() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    ok(a, "volume create --name vm --size 192MiB");
+    ok(a, "mirror create vm vm --to site-b --every 1h --rate 1MiB");
+    sites.sync(0, "vm").unwrap();
+    let (mut client, mut content, mut random) =
+        (a.connect(0, "vm").unwrap(), vec![0; 192 * MIB], Random::new(1));
+    for offset in (0..content.len()).step_by(16 * PAGE) {
+        random.fill(&mut content[offset..][..PAGE]);
+        client.write(offset as u64, &content[offset..][..PAGE]).unwrap();
+    }
+    drop(client);
+    ok(a, "volume qos vm --rate-max 1MB");
+    ok(a, "quota set vm --rate-max 1MB");
+    ok(a, "mirror set vm --every 1s");
+    let started = Instant::now();
+    sites.wait_mirror(1, "vm", |status| status["percent"].as_u64() > Some(0)).unwrap();
+    in_the_end(b, "mirror promote vm");
+    assert!(started.elapsed().as_secs() < 190, "under either limit, the changed units take 200 s to read");
+    assert_has(b, "vm", &content);
 }
 
 /// Regression: the paths of all NVMe hosts waited for the peer, and `peer list` tried only the control port.

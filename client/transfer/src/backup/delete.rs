@@ -34,6 +34,16 @@ pub async fn delete(monitor: &Monitor, options: DeleteOptions) -> Result<Vec<Poi
         let volume = source::normal_form(&options.volume);
         let mut catalog = Catalog::read(&repository, Some(&volume))?;
         let doomed = choose(&catalog, &volume, &options).map_err(|error| repository.error(error))?;
+        let may_build_on = |damaged: &Point| {
+            doomed.iter().all(|point| point.id != damaged.id)
+                && doomed.iter().any(|point| point.id < damaged.id)
+        };
+        for damaged in catalog.damaged_points(&volume).into_iter().filter(may_build_on) {
+            let name = damaged.name();
+            monitor.warn(format_args!(
+                "the file of {name} is damaged; if you repair it, it may need these points"
+            ));
+        }
         if !options.is_dry {
             for point in &doomed {
                 // A restore or a backup may have begun meanwhile.

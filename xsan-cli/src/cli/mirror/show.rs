@@ -100,7 +100,8 @@ pub fn status(view: &MirrorView) -> String {
         ("peer", peer),
         ("newest point", newest(view)),
     ];
-    lines.extend(view.percent.map(|percent| ("transfer", format!("{percent} %"))));
+    let worker = view.worker.map(|node| format!(", on {node}")).unwrap_or_default();
+    lines.extend(view.percent.map(|percent| ("transfer", format!("{percent} %{worker}"))));
     lines.extend([("members", member_names(view)), ("pace", pace(view)), ("keeps as standby", keeps(view))]);
     lines.extend(
         view.rehearsal_point.map(|point| ("rehearsal", format!("{}, of {point}", view.rehearsal.join(", ")))),

@@ -223,8 +223,12 @@ impl ClusterState {
         check_role(mirror, MirrorRole::Diverged)?;
         check_term(edit)?;
         if mirror.peer_in_term().is_none_or(|seen| seen.role() != MirrorRole::Primary) {
-            let problem =
-                format!("{} is not the primary; promote one of the sites with --force first", mirror.peer);
+            // A node without a leader answers with the state from before the failover.
+            let problem = format!(
+                "{} has not answered as the primary; repeat this when its health is ok; only if its mirror status \
+                 shows another role, promote one of the sites with --force first",
+                mirror.peer
+            );
             return Err(refused(mirror, problem));
         }
         self.check_no_guests(mirror)?;

@@ -114,7 +114,11 @@ impl ClusterState {
             offer,
             is_busy: mirror.transfer.is_some(),
             percent: mirror.transfer.as_ref().map_or(0, |transfer| transfer.percent()),
-            problem: mirror.own_problem().to_owned(),
+            // A standby that cannot ask gets no points, even if the primary reaches it.
+            problem: match mirror.own_problem() {
+                "" if mirror.role() == MirrorRole::Standby => mirror.link_problem.clone(),
+                own => own.to_owned(),
+            },
         }
     }
 

@@ -275,3 +275,12 @@ fn a_rejoin_keeps_a_store_with_locks_at_either_site() {
         assert_eq!(store.map(|store| store.branch), Some(2 + old as u32));
     }
 }
+
+/// With only its own port closed, the primary showed no problem until its points were late.
+#[test]
+fn the_primary_learns_that_the_standby_cannot_reach_it() {
+    let mut pair = Pair::new();
+    pair.settle();
+    assert_eq!(pair.step(1, Step::SetLinkProblem("no answer".into())), None);
+    assert_eq!(pair.sites[1].summary(pair.mirror(1)).problem, "no answer");
+}
