@@ -49,6 +49,7 @@ mod work;
 
 use std::time::Duration;
 
+use futures::future::{BoxFuture, TryFutureExt};
 use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
@@ -65,19 +66,30 @@ use error::ApiError;
 /// How long to wait for a volume name that is unknown here: several heartbeats of Raft.
 const NAME_WAIT: Duration = Duration::from_millis(500);
 
+type AnyReply = Box<dyn std::any::Any + Send>;
+
 impl Context {
     /// Computes an answer on the main runtime.
     ///
     /// A disconnected client stops the work, so that no change is retried longer than its client waits.
-    async fn answer<T: Send + 'static>(
+    fn answer<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-    ) -> Result<Response<T>, Status> {
+    ) -> impl Future<Output = Result<Response<T>, Status>> {
+        let answer = self.run_handler(Box::pin(work.map_ok(|reply| Box::new(reply) as AnyReply)));
+        answer.map_ok(|reply| Response::new(*reply.downcast::<T>().expect("it was boxed above")))
+    }
+
+    /// All calls share one type of task. A type for each would be a sixth of this crate's code.
+    async fn run_handler(
+        &self,
+        work: BoxFuture<'static, Result<AnyReply, ApiError>>,
+    ) -> Result<AnyReply, Status> {
         // The request owns this set of tasks. Dropping the set ends its task.
         let mut task = JoinSet::new();
         task.spawn_on(work, &self.runtime);
         match task.join_next().await {
-            Some(Ok(Ok(answer))) => Ok(Response::new(answer)),
+            Some(Ok(Ok(answer))) => Ok(answer),
             Some(Ok(Err(error))) => Err(error.into()),
             Some(Err(_)) | None => Err(ApiError::Stopping.into()),
         }
