@@ -91,9 +91,16 @@ impl<'a> Call<'a> {
             None => {}
         }
         let Some(object) = self.tenant_object else { return };
+        let state = self.context.handle.state();
+        let tenant = Tenant::new(caller, &state);
+        // The numbers of a wider quota include the use of other tenants.
+        let is_of_own_quota = |error: &ApiError| {
+            error.code() == Code::TenantFull
+                && error.object().strip_prefix("quota ").is_some_and(|prefix| tenant.owns(prefix))
+        };
         match result {
-            Ok(reply) => reply.filter(&Tenant::new(caller, &self.context.handle.state())),
-            Err(error) if SAFE_ERRORS.contains(&error.code()) => {}
+            Ok(reply) => reply.filter(&tenant),
+            Err(error) if SAFE_ERRORS.contains(&error.code()) || is_of_own_quota(error) => {}
             Err(error) => {
                 let (code, message) = (error.code(), format!("{object}: {}", error.code().what()));
                 *error = ApiError::Refused(Refusal { code, object, message });

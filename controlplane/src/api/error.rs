@@ -128,7 +128,7 @@ impl ApiError {
         }
     }
 
-    fn object(&self) -> String {
+    pub fn object(&self) -> String {
         match self {
             Self::Refused(refusal) => refusal.object.clone(),
             Self::TaskNotFound { id } | Self::TaskNeeded { id } => format!("task {id}"),

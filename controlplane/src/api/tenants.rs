@@ -28,7 +28,7 @@ impl<'a> Tenant<'a> {
         Self { caller, state, object: None }
     }
 
-    fn owns(&self, name: &str) -> bool {
+    pub fn owns(&self, name: &str) -> bool {
         self.caller.rights.covers(name)
     }
 

@@ -106,11 +106,7 @@ fn sizes_names_and_operations_are_limited_and_a_tenant_sees_only_its_quota() -> 
     cluster.run("policy set default --replica-count 1")?;
     cluster.create_user("red", &["--role", "tenant", "--prefix", "red-"])?;
     let as_tenant = |line: &str| cluster.cli_as("red", &Vec::from_iter(line.split(' ')));
-    // Only an operator learns the numbers, which may include the use of other tenants.
-    let refused = |line: &str, word| {
-        as_tenant(line)?.refused_with(&[Code::TenantFull], &["red-"])?;
-        cluster.cli(&Vec::from_iter(line.split(' ')))?.refused_with(&[Code::TenantFull], &[word])
-    };
+    let refused = |line: &str, word| as_tenant(line)?.refused_with(&[Code::TenantFull], &["red-", word]);
     cluster.run("quota set red- --provisioned 1GiB --names 3")?;
     ensure!(cluster.cli(&["quota", "set", "red"])?.succeeded()?.stderr.contains("also covers"));
     as_tenant("quota set red- --names off")?.refused_with(&[Code::Denied], &[])?;
@@ -142,6 +138,9 @@ fn sizes_names_and_operations_are_limited_and_a_tenant_sees_only_its_quota() -> 
     as_tenant("snapshot delete red-a@one --yes")?.succeeded()?;
     cluster.run("quota delete red-")?;
     as_tenant("volume create --name red-b --size 2GiB")?.succeeded()?;
+    cluster.run("quota set red --provisioned 3GiB")?;
+    let wider = as_tenant("volume create --name red-d --size 1GiB")?;
+    ensure!(wider.stderr.contains("397") && !wider.stderr.contains("allows"), "{wider:?}");
 
     // Regression: in a clone of a foreign image, data that two snapshots shared counted for neither.
     cluster.run("snapshot create blue@image").and_then(|_| cluster.run("volume clone blue@image red-c"))?;
