@@ -16,6 +16,7 @@ use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::Domain;
+use xsan_protocol::policy::Media;
 use xsan_protocol::policy::Spread;
 use xsan_protocol::proto::{ObjectStore, UsableSpace};
 use xsan_protocol::units::BLOCK_SIZE;
@@ -172,16 +173,24 @@ pub fn usable_space(survey: &Survey) -> Vec<UsableSpace> {
     }
     let mut all = BTreeMap::new();
     for pool in state.map().pools.values() {
-        let fragments = describe_fragments(pool).zip(Layout::fragments(state, pool));
-        let fragments = fragments.map(|(name, layout)| {
+        // A pool uses other devices where it lacks those that it asks for.
+        let mut actual = pool.clone();
+        let (replicas, fragments) = (Layout::replicas(state, pool), Layout::fragments(state, pool));
+        let is_on = |layout: &Layout<'_>, media: Media| {
             let mut stores =
                 layout.places.iter().filter_map(|((node, store), _)| survey.store(*node, *store));
-            let is_as_named = stores.all(|store| pool.keeper_media().includes(&store.media));
-            (if is_as_named { name } else { format!("{name} or other devices") }, layout)
+            stores.all(|store| media.includes(&store.media))
+        };
+        if !is_on(&replicas, pool.media) {
+            actual.media = Media::Any;
+        }
+        let fragments = describe_fragments(pool).zip(fragments).map(|(name, layout)| {
+            (
+                if is_on(&layout, pool.keeper_media()) { name } else { format!("{name} or other devices") },
+                layout,
+            )
         });
-        for (name, layout) in
-            [(describe_replicas(pool), Layout::replicas(state, pool))].into_iter().chain(fragments)
-        {
+        for (name, layout) in [(describe_replicas(&actual), replicas)].into_iter().chain(fragments) {
             let most = all.entry(name).or_default();
             *most = layout.largest(&rooms).max(*most);
         }
