@@ -607,6 +607,7 @@ fn spawn_tasks(
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");
     let listener = bind(&path).map_err(|source| NodeError::Storage { path, source })?;
+    let counting = context.clone();
     let server = LinkServer {
         link: Arc::clone(&context.link),
         handle: context.handle.clone(),
@@ -617,6 +618,9 @@ fn spawn_tasks(
         guests: context.guests.clone(),
         probes: context.probes.clone(),
         asked_peers: context.asked_peers.clone(),
+        is_empty: Arc::new(move |lineage| {
+            Box::pin(crate::observe::usage::is_empty(counting.clone(), lineage))
+        }),
     };
     if settings.established {
         tasks.spawn(record.clone().confirm(context.handle.clone(), context.channels.clone()));

@@ -150,7 +150,7 @@ errors! {
     217 FragmentsLost       Never   "too few intact fragments of the cold data are left" "restore the data from a backup, or give it up with xsan-cli volume accept-loss; xsan-cli health names the volumes";
     218 BlocksLost          Never   "the volume has lost blocks, because all their replicas were given up or damaged" "restore a backup to a new volume; or list the ranges with xsan-cli volume missing, and go on without them with xsan-cli volume accept-loss";
     219 PagesLost           Never   "pages of the volume are damaged on all replicas that are up" "start the nodes that are down; else restore a backup, or give the pages up with xsan-cli volume accept-loss";
-    222 StoreMissing        Never   "a device is missing, or does not hold the store that the node expects there" "connect the disk of that store and restart the node, or correct storage.devices; if the store is lost, run xsan-cli device remove for the path, and device add for its replacement";
+    222 StoreMissing        Never   "a device is missing, or does not hold the store that the node expects there" "connect the disk of that store, or correct storage.devices and restart the node; if the store is lost, run xsan-cli device remove for the path, and device add for its replacement";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";

@@ -118,6 +118,8 @@ impl FeatureLevel {
     pub const QUOTAS: Self = Self::GUARDS;
     /// One request adds a device and removes another.
     pub const REPLACEMENTS: Self = Self::GUARDS;
+    /// A running data process registers a store that has returned, with its damage.
+    pub const RETURNING_DISKS: Self = Self::GUARDS;
 }
 
 impl Default for FeatureLevel {

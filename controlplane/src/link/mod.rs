@@ -8,6 +8,7 @@
 pub mod attachments;
 mod clients;
 pub mod frame;
+mod homes;
 mod nvme;
 mod peers;
 pub mod pidfd;

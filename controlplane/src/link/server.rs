@@ -108,6 +108,7 @@ pub struct LinkServer {
     pub guests: Guests,
     pub probes: Probes,
     pub asked_peers: AskedPeers,
+    pub is_empty: super::homes::IsEmpty,
 }
 
 impl LinkServer {
@@ -418,17 +419,31 @@ impl LinkServer {
         let node = self.handle.node();
         // The registration of the stores would replace an earlier report.
         let is_due = |state: &Arc<ClusterState>| {
-            state.is_registered(node, incarnation) && !state.opens_stores(node)
-                || self.link.process().is_none_or(|(process, _)| process.incarnation != incarnation)
+            self.link.process().is_none_or(|(process, _)| {
+                process.incarnation != incarnation
+                    || !process.opens_stores && !state.must_register(node, &process)
+            })
         };
         if self.handle.watch_state().wait_for(is_due).await.is_err() {
             return;
         }
         let command =
             Command::StoreFailed(StoreFailed { node: node.0, incarnation: incarnation.0, store: store.0 });
-        while let Err(error) = self.handle.propose(command.clone()).await {
-            tracing::warn!(code = error.code().number(), "the failed store is not reported yet: {error}");
-            tokio::time::sleep(RETRY_INTERVAL).await;
+        let reported = async {
+            while let Err(error) = self.handle.propose(command.clone()).await {
+                tracing::warn!(code = error.code().number(), "the failed store is not reported yet: {error}");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        // If only the answer is lost, a repetition could hit the store after its return.
+        let is_known = |state: &Arc<ClusterState>| {
+            let data = state.map().nodes.get(&node).and_then(|node| node.data.as_ref());
+            data.is_some_and(|data| data.stores.iter().all(|own| own.id != store || own.failed))
+        };
+        let mut states = self.handle.watch_state();
+        tokio::select! {
+            () = reported => {}
+            _ = states.wait_for(is_known) => {}
         }
     }
 

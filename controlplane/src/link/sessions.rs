@@ -141,7 +141,12 @@ impl LinkServer {
                 self.guests.admit(id, &opener).await?;
             }
             let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
-            let volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
+            let move_home = self.maybe_take_home(&open.name).await;
+            let mut volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
+            if let Some(command) = move_home {
+                self.move_home(command, open.deadline).await;
+                volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
+            }
             // This node's state may have been too old before.
             self.await_peer(&open).await?;
             self.guests.admit(volume.id, &opener).await?;

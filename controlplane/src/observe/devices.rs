@@ -158,6 +158,6 @@ pub fn refuse_unknown(survey: &Survey, node: &Node, device: &str) -> Option<Refu
             (0, count) => format!("fragments that the cold data of {count} groups needs"),
             (count, _) => format!("the only replica of {count} groups"),
         };
-    let message = format!("{object} may hold {held}; bring it or its key back, and restart its node");
+    let message = format!("{object} may hold {held}; bring it or its key back");
     Some(Refusal { code: Code::DeviceNeeded, message, object })
 }

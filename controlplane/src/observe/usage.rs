@@ -190,6 +190,11 @@ impl Usage {
     }
 }
 
+/// Whether a lineage surely has no data. The clients of a failed node must not wait for a count that cannot be complete.
+pub async fn is_empty(context: Context, lineage: Lineage) -> bool {
+    context.probes.broken_ports().is_empty() && Usage::count(&context).await.stored_bytes(lineage) == Some(0)
+}
+
 #[cfg(test)]
 mod tests {
     use xsan_protocol::ids::VolumeId;

@@ -242,6 +242,11 @@ impl DiskRing {
         (self.slots[slot].is_retired, self.has_retired) = (true, true);
     }
 
+    /// Whether a retired region may still have operations.
+    pub const fn has_retired(&self) -> bool {
+        self.has_retired
+    }
+
     fn free_retired_slots(&mut self) {
         for (number, slot) in self.slots.iter_mut().enumerate() {
             if !slot.is_retired || slot.in_kernel > 0 || !slot.backlog.is_empty() {

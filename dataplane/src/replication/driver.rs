@@ -78,7 +78,7 @@ pub struct Driver {
     usage: Usage,
     /// Stores whose failure was reported.
     failed: BTreeSet<StoreId>,
-    /// Stores whose devices are removed. They stay in the table, because replication may still name them.
+    /// Stores whose devices are removed or disconnected. They stay in the table, because replication may still name them.
     closed: BTreeSet<StoreId>,
     /// The map whose policies the stores have.
     map: ClusterMap,
@@ -124,7 +124,7 @@ impl Driver {
         }
     }
 
-    /// Adds a store with the groups that it recovered.
+    /// Adds a store with the groups that it recovered. It may replace a closed one: see `absence`.
     pub fn add_store(&mut self, mut store: Store, recovered: Recovered) {
         for (lineage, policy) in changed_policies(&ClusterMap::default(), &self.map) {
             store.set_policy(lineage, policy);
@@ -139,6 +139,9 @@ impl Driver {
             tail: group.tail,
             pending: group.pending,
         });
+        store.record_growth();
+        self.failed.remove(&store.id());
+        self.closed.remove(&store.id());
         self.replication.add_store(store.id(), groups.collect(), recovered.damaged);
         self.stores.0.insert(store.id(), store);
     }
@@ -190,6 +193,7 @@ impl Driver {
 
     /// Does one slice of counting. Returns a part of an answer, and the time until the next slice if work is left.
     pub fn count_usage(&mut self, now_ns: u64) -> (Option<UsagePart>, Option<u64>) {
+        self.take_growth();
         let led = |id| match self.replication.groups.get(&id)? {
             group @ Group::Primary(_) => self.stores.0.get(&group.replica().store),
             Group::Follower(_) => None,
@@ -308,6 +312,14 @@ impl Driver {
         }
         // `Store::end_turn` completes reads of pages that are in memory.
         self.take_events(now_ns, out);
+        self.take_growth();
+    }
+
+    fn take_growth(&mut self) {
+        for (id, store) in &mut self.stores.0 {
+            let in_use = store.take_growth().filter(|(group, ..)| self.replication.is_in(*group, *id));
+            in_use.for_each(|(group, key, units)| self.usage.on_growth(group, key, units));
+        }
     }
 
     /// Passes the stores' events to replication until no store has another one.

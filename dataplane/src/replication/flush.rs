@@ -54,6 +54,11 @@ impl Flushes {
         out.push(Action::Flush { store, token });
     }
 
+    /// Drops the flush of an earlier opening of the store, which never ends.
+    pub fn forget(&mut self, store: StoreId) {
+        self.stores.remove(&store);
+    }
+
     /// The flush `token` of `store` ended: returns its waiters.
     /// Starts the next flush as `next_token` if others wait.
     pub fn on_flushed(

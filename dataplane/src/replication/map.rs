@@ -186,9 +186,7 @@ impl Replication {
         let Shared { node, incarnation, .. } = self.shared;
         // A map from before this process registered may lack groups that an earlier incarnation was given.
         let own = map.nodes.get(&node).and_then(|own| own.data.as_ref());
-        if own.is_none_or(|own| own.incarnation != incarnation || own.opens_stores) {
-            return;
-        }
+        let Some(own) = own.filter(|own| own.incarnation == incarnation && !own.opens_stores) else { return };
         let is_needed =
             |store, id, is_unfinished| Worth::of(map, id, node, store, is_unfinished) == Worth::Needed;
         let shared = &self.shared;
@@ -197,13 +195,15 @@ impl Replication {
         let left = self.groups.extract_if(|id, group| {
             let Replica { store, is_unfinished, .. } = *group.replica();
             let follows = matches!(group, Group::Follower(follower) if follower.role == Role::None);
-            follows && !is_needed(store, *id, is_unfinished) && !shared.has_failed(store)
+            let is_closed = || own.stores.iter().all(|listed| listed.id != store);
+            follows
+                && if shared.has_failed(store) { is_closed() } else { !is_needed(store, *id, is_unfinished) }
         });
         let left = left.into_iter().filter_map(|(_, group)| match group {
             Group::Follower(follower) => Some(follower.replica),
             Group::Primary(_) => None,
         });
-        for replica in recovered.chain(left) {
+        for replica in recovered.chain(left).filter(|replica| !shared.has_failed(replica.store)) {
             self.leftovers.insert((replica.store, replica.group), Leftover::new(replica));
         }
         self.leftovers.values_mut().for_each(|leftover| leftover.judge(map, node, now_ns));

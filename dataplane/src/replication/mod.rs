@@ -23,6 +23,7 @@ use xsan_protocol::ids::{
 };
 use xsan_protocol::wire::header::Opcode;
 
+mod absence;
 mod action;
 mod background;
 mod cold;
@@ -122,6 +123,7 @@ impl Replication {
     /// as long as another source exists.
     pub fn add_store(&mut self, store: StoreId, recovered: Vec<RecoveredGroup>, damaged: bool) {
         self.shared.stores.insert(store, false);
+        self.shared.flushes.forget(store);
         if damaged {
             tracing::error!(%store, "the store lost records: its groups are rebuilt from their peers");
         }

@@ -1,10 +1,11 @@
 //! Usage: counts the space of each volume and snapshot, in the groups that this shard leads.
 //!
-//! It works only after a request, in short slices that the shard starts. A write does nothing for it.
+//! It works only after a request, in short slices that the shard starts.
 //! The count of each lineage in each group is kept until the group is written or its layers change.
 //!
 //! A request is answered when all groups were checked after its arrival. On a large store that takes too long,
 //! or too much processor time. The answer then has older counts for some groups, and counting continues slowly.
+//! Only the stored bytes of each layer are always current, for the quotas: writes and trims adjust their counts.
 //!
 //! Invariants
 //! - `totals` is the sum of `parts`.
@@ -106,7 +107,7 @@ struct Check {
 }
 
 /// The count of one lineage in one group, and the state that it is valid for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Part {
     content: Option<ContentStamp>,
     tree: Option<Arc<LayerTree>>,
@@ -136,6 +137,34 @@ impl Usage {
             deadline_ns: now_ns + REQUEST_WAIT_NS,
             reported: None,
         });
+    }
+
+    /// A block has gained or lost units with data.
+    pub fn on_growth(&mut self, group: GroupId, key: BlockKey, units: i32) {
+        let (BlockKey { lineage, layer, .. }, units) = (key, i64::from(units));
+        let scan = self.scan.as_mut().filter(|scan| scan.group == group);
+        if layer == MOVED || scan.is_none() && !self.checked.contains_key(&group) {
+            return;
+        }
+        // A count omits deleted layers and moved blocks, which are emptied later.
+        let add = |sum: &mut Units| {
+            let change = units.max(-sum.stored);
+            sum.stored += change;
+            change
+        };
+        // The scan counts the keys ahead of it by itself. It misses an upper layer of a counted block until its next round.
+        if let Some(scan) = scan
+            && scan.current.as_ref().is_some_and(|(current, _)| *current == lineage)
+            && scan.after >= Some(key)
+        {
+            add(scan.sums.entry(layer).or_default());
+        }
+        let sums = &mut self.parts.entry((group, lineage)).or_default().sums;
+        let index = sums.iter().rposition(|(own, _)| *own == layer).unwrap_or_else(|| {
+            sums.push((layer, Units::default()));
+            sums.len() - 1
+        });
+        self.totals.entry((lineage, layer)).or_default().stored += add(&mut sums[index].1);
     }
 
     /// The time until the next slice. `None`: no work is left.
@@ -330,7 +359,8 @@ fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeM
         (None, [only, ..]) if only.layer == Layer(0) => {
             let sum = sums.entry(only.layer).or_default();
             sum.added += i64::from(only.data.count_ones());
-            (sum.alone, sum.stored) = (sum.added, sum.added);
+            sum.alone = sum.added;
+            sum.stored += i64::from(only.data.count_ones());
             sum.saved += i64::from(only.saved);
             sum.cold += i64::from(only.cold.count_ones());
         }

@@ -411,6 +411,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         failures: plan.failures,
         record_threads: Vec::new(),
         reports_failures: plan.shard == ShardIndex(0),
+        returned_stores: Vec::new(),
         ring: None,
         no_io_uring: plan.no_io_uring,
         peers: Peers::default(),

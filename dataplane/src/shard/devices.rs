@@ -1,7 +1,7 @@
 //! The devices of a node: which stores they hold, how cache devices are shared, and their keys.
 //!
 //! At the start, `identify` recognises them and `survey` opens them.
-//! A thread of its own then carries out `changes`, because all calls block.
+//! A thread of its own then carries out `changes` and watches for `returns`, because all calls block.
 //!
 //! Invariant: only this module rewrites the superblocks of an open store, so no change undoes another.
 
@@ -12,6 +12,7 @@ mod keys;
 mod look;
 mod rekey;
 mod replace;
+mod returns;
 mod survey;
 
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use xsan_nodekit::config::{Device as Listed, DeviceChanges, Identities, KnownDev
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
-use xsan_protocol::proto;
+use xsan_protocol::{map, proto};
 
 use super::boot::BootError;
 use super::failures::Failures;
@@ -53,6 +54,8 @@ struct Capacity {
     /// The capacity, and then the journal if it is on a cache device. Empty if they cannot be used.
     regions: Vec<Region>,
     read_cache: Option<(Arc<FileDevice>, Extent)>,
+    /// The store, if it has failed in this process and `returns` has closed it.
+    released: Option<map::Store>,
 }
 
 pub struct DeviceSet {

@@ -77,7 +77,19 @@ impl Failures {
     }
 
     fn record_for(&self, store: StoreId, incarnation: Incarnation) -> io::Result<()> {
-        self.write(&self.directory.join(format!("{PREFIX}{store}-{}", incarnation.0)), b"")
+        self.write(&self.failure_file(store, incarnation), b"")
+    }
+
+    fn failure_file(&self, store: StoreId, incarnation: Incarnation) -> PathBuf {
+        self.directory.join(format!("{PREFIX}{store}-{}", incarnation.0))
+    }
+
+    /// Lets the failure of a closed store count as an earlier one, because the store may open again.
+    pub fn on_released(&self, store: StoreId) {
+        // A record that stays only makes the next incarnation doubt the store. `problem` reports a missing one.
+        if self.record_earlier(store).is_ok() {
+            let _ = std::fs::remove_file(self.failure_file(store, self.incarnation));
+        }
     }
 
     /// The store's progress when it was last recorded, or `None` if it never was.

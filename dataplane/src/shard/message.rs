@@ -11,7 +11,7 @@ use xsan_protocol::proto;
 
 use super::boot::{BootError, Handover};
 use super::devices::DeviceNews;
-use super::stores::OpenStore;
+use super::stores::{BrokenStore, OpenStore};
 use crate::disk::region::Region;
 use crate::gateway::accept;
 use crate::net::frame::Frame;
@@ -127,6 +127,11 @@ pub enum Message {
         device: String,
         answer: Sender<Option<bool>>,
     },
+    /// See `Shard::release_store`, and the three functions after it.
+    ReleaseStore(StoreId, Box<BrokenStore>, Sender<bool>),
+    MayOpenStore(StoreId, Sender<bool>),
+    RestoreStore(Box<OpenStore>, String, Sender<Result<(), BootError>>),
+    DescribeMissing(String, Box<BrokenStore>),
     ReadCache(StoreId, Option<Region>),
     /// Both superblocks of the store have this format on stable media.
     Upgraded(StoreId, StoreFormat),

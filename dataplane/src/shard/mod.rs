@@ -185,6 +185,8 @@ pub struct Shard {
     record_threads: Vec<JoinHandle<()>>,
     /// The cluster may not know yet which stores failed in earlier incarnations. Only shard 0 sets it.
     reports_failures: bool,
+    /// Stores that have opened again, until the cluster knows that they may lack writes.
+    returned_stores: Vec<StoreId>,
     /// `None` until the stores are open.
     ring: Option<DiskRing>,
     no_io_uring: Option<NoIoUring>,

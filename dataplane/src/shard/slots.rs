@@ -4,12 +4,13 @@
 
 use xsan_nodekit::config::Media;
 use xsan_protocol::disk::superblock::Extent;
+use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
 
 use super::Shard;
 use super::boot::BootError;
 use super::devices::DeviceCommand;
-use super::stores::OpenStore;
+use super::stores::{BrokenStore, OpenStore};
 use crate::disk::buffers::BufferPool;
 use crate::disk::region::Region;
 use crate::disk::write_cache::WriteCache;
@@ -143,11 +144,51 @@ impl Shard {
         let store = *self.devices.iter().find(|(_, devices)| devices.path == device)?.0;
         self.is_drained(store).then_some(())?;
         let works = self.driver.store(store).is_some_and(|open| !open.status().failed);
+        self.close(store);
+        Some(works)
+    }
+
+    fn close(&mut self, store: StoreId) {
+        let Some(devices) = self.devices.remove(&store) else { return };
         self.driver.close_store(store);
-        let devices = self.devices.remove(&store)?;
+        self.reported_space.changes.remove(&store);
         let roles = [DeviceRole::Capacity, DeviceRole::Cache, DeviceRole::ReadCache];
         self.retire_slots(roles.into_iter().filter_map(|role| devices.slot(role)));
-        Some(works)
+    }
+
+    /// Closes a failed store, and reports it as `missing` from now on. Returns whether the cluster could do without it.
+    pub(super) fn release_store(&mut self, store: StoreId, missing: BrokenStore) -> bool {
+        let may_release = self.stopping.is_none() && self.driver.replication.may_release(&self.map, store);
+        if may_release {
+            self.close(store);
+            self.broken_stores.push(missing);
+        }
+        may_release
+    }
+
+    /// Whether a missing store may be opened. No write of its earlier opening must still be on its way.
+    pub(super) fn may_open_store(&self, store: StoreId) -> bool {
+        self.ring.as_ref().is_some_and(|ring| !ring.has_retired())
+            && self.driver.replication.may_open(&self.map, store)
+    }
+
+    /// Adds the store that was missing at `device`.
+    pub(super) fn restore_store(&mut self, open: OpenStore, device: &str) -> Result<(), BootError> {
+        if self.stopping.is_some() || !self.driver.replication.may_open(&self.map, open.store.id()) {
+            let content = "is not expected by the cluster yet".to_owned();
+            return Err(BootError::Foreign { path: device.into(), content, code: Code::Busy });
+        }
+        let id = open.store.id();
+        self.add_store(open)?;
+        self.broken_stores.retain(|broken| broken.device != device);
+        self.returned_stores.push(id);
+        Ok(())
+    }
+
+    /// Replaces the report of the store that is missing at `device`.
+    pub(super) fn describe_missing(&mut self, device: &str, missing: BrokenStore) {
+        self.broken_stores.retain(|broken| broken.device != device);
+        self.broken_stores.push(missing);
     }
 
     /// Asks the thread of the devices for the changes that this shard's stores wait for.
@@ -159,7 +200,10 @@ impl Shard {
         let stores =
             self.devices.keys().copied().chain(self.broken_stores.iter().filter_map(|broken| broken.id));
         let drained = stores.filter(|store| self.is_drained(*store)).map(DeviceCommand::Drained);
+        let failed =
+            self.devices.keys().filter(|store| self.driver.replication.may_release(&self.map, **store));
+        let failed = failed.copied().map(DeviceCommand::Failed);
         // Without the thread, the process is exiting.
-        upgrades.chain(drained).for_each(|command| drop(self.device_commands.send(command)));
+        upgrades.chain(drained).chain(failed).for_each(|command| drop(self.device_commands.send(command)));
     }
 }

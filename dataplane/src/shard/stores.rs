@@ -134,11 +134,7 @@ impl BrokenStore {
     pub fn lost(path: &Path, media: Media, error: &BootError) -> Self {
         let (device, code) = (path.display().to_string(), error.code());
         tracing::error!(code = code.number(), %device, "the store cannot be opened: {error}; {}", code.remedy());
-        let problem = match error {
-            BootError::Foreign { content, .. } => content.clone(),
-            _ => format!("cannot be opened: {error}"),
-        };
-        Self { id: None, device, media, problem }
+        Self { id: None, device, media, problem: problem_of(error) }
     }
 
     pub fn message(&self) -> proto::StoreStatus {
@@ -150,6 +146,14 @@ impl BrokenStore {
             problem: self.problem.clone(),
             ..proto::StoreStatus::default()
         }
+    }
+}
+
+/// Describes why a store is not open. The text continues a sentence that begins with its path.
+pub fn problem_of(error: &BootError) -> String {
+    match error {
+        BootError::Foreign { content, .. } => content.clone(),
+        _ => format!("cannot be opened: {error}"),
     }
 }
 

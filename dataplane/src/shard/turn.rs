@@ -201,8 +201,16 @@ impl Shard {
         let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
         let own = own.filter(|data| data.incarnation == self.identity.incarnation && !data.opens_stores);
         let Some(own) = own else { return };
-        let known = own.stores.iter().filter(|store| store.failed_before).map(|store| store.id).collect();
+        let is_due = |id: &StoreId| self.reports_failures || self.returned_stores.contains(id);
+        let known = own
+            .stores
+            .iter()
+            .filter(|store| store.failed_before)
+            .map(|store| store.id)
+            .filter(is_due)
+            .collect();
         self.reports_failures = false;
+        self.returned_stores.retain(|id| own.stores.iter().all(|store| store.id != *id));
         let problem = "the records of earlier failures cannot be removed".to_owned();
         self.in_data_directory(problem, move |failures| failures.forget_earlier(&known));
     }
@@ -489,7 +497,7 @@ impl Shard {
         self.client.on_map(&map);
         self.gateway.end_fenced();
         self.vhost.on_map(os::boottime_ns() < self.lease_until_ns.load(Ordering::Acquire));
-        if self.reports_failures {
+        if self.reports_failures || !self.returned_stores.is_empty() {
             self.forget_failures();
         }
         // The control plane relies on an immediate report that the new map is in use.
@@ -559,6 +567,14 @@ impl Shard {
             // Without a receiver of these answers, the process is exiting.
             Message::AddStore(open, answer) => drop(answer.send(self.add_store(*open))),
             Message::CloseStore { device, answer } => _ = answer.send(self.close_store(&device)),
+            Message::ReleaseStore(store, missing, answer) => {
+                _ = answer.send(self.release_store(store, *missing))
+            }
+            Message::MayOpenStore(store, answer) => _ = answer.send(self.may_open_store(store)),
+            Message::RestoreStore(open, device, answer) => {
+                drop(answer.send(self.restore_store(*open, &device)))
+            }
+            Message::DescribeMissing(device, missing) => self.describe_missing(&device, *missing),
             Message::Echo(answer) => _ = answer.send(()),
             Message::ReadCache(store, region) => self.set_read_cache(store, region),
             Message::Upgraded(store, format) => self.driver.store_mut(store).on_format(format),

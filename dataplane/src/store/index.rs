@@ -134,6 +134,8 @@ pub struct Index {
     is_loading: bool,
     /// Journal positions of the pages that the last `apply` replaced.
     pub replaced: Vec<u64>,
+    /// Changes of the number of units with data, until `Store::take_growth`. `None`: they are not recorded.
+    pub growth: Option<Vec<(GroupId, BlockKey, i32)>>,
     dirty: BTreeSet<(u64, u32)>,
     logged: BTreeSet<(u64, u32)>,
     /// Number of units that get capacity at their next destage.

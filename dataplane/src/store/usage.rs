@@ -1,6 +1,6 @@
 //! Usage: the units that the layers of a block have, for counting the space of volumes.
 //!
-//! `replication::usage` asks. These queries see only applied entries and pushes, and add no work to a write.
+//! `replication::usage` asks. These queries see only applied entries and pushes.
 
 use xsan_protocol::ids::{BlockKey, GroupId, Layer, StoreId};
 
@@ -25,6 +25,16 @@ pub struct LayerUnits {
 pub struct ContentStamp(StoreId, [u64; 3]);
 
 impl Store {
+    /// From now on, the caller must call `take_growth` regularly.
+    pub fn record_growth(&mut self) {
+        self.index.growth = Some(Vec::new());
+    }
+
+    /// The units with data that blocks have gained or lost since the last call.
+    pub fn take_growth(&mut self) -> impl Iterator<Item = (GroupId, BlockKey, i32)> {
+        self.index.growth.iter_mut().flat_map(|growth| growth.drain(..))
+    }
+
     pub fn content_stamp(&self, group: GroupId) -> ContentStamp {
         ContentStamp(self.id(), self.index.stamp(group))
     }

@@ -39,7 +39,7 @@ impl World {
         let this = &mut self.hosts[host];
         let (mark, flushed) = (this.journal_device().mark(), this.flushed_mark());
         let Some(process) = this.process.as_ref().filter(|_| self.plan.cold.is_some()) else { return };
-        let Some(store) = process.driver.store(this.store) else { return };
+        let Some(store) = process.driver.stores().next() else { return };
         let mut changed = BTreeSet::new();
         for group in self.control.state.map().groups.values().filter(|group| !group.keepers.is_empty()) {
             let (replica, tail) = (this.holdings.replicas.entry(group.id).or_default(), store.tail(group.id));

@@ -13,6 +13,7 @@ mod devices;
 mod keepers;
 mod membership;
 mod paths;
+mod returns;
 mod snapshots;
 
 use xsan_dataplane::testing::SimDevice;
@@ -281,7 +282,10 @@ impl World {
         let mut stores = this.process.iter().flat_map(|process| process.driver.stores());
         // The process may not have received the result of its failed flush yet.
         let flush_failed = this.flush_failed_in == Some(this.generation);
-        flush_failed || this.devices().any(SimDevice::is_failing) || stores.any(|store| store.status().failed)
+        flush_failed
+            || this.process.is_some() && this.failed
+            || this.devices().any(SimDevice::is_failing)
+            || stores.any(|store| store.status().failed)
     }
 
     /// Pauses the data process, the control process or both with SIGSTOP.

@@ -9,7 +9,7 @@ use xsan_control_core::time::BootTime;
 use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
-use xsan_dataplane::store::{FormatParameters, Options, Store, StoreMemory, change_superblock};
+use xsan_dataplane::store::{FormatParameters, Options, Recovered, Store, StoreMemory, change_superblock};
 use xsan_dataplane::testing::{Random, SimDevice};
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
@@ -329,12 +329,9 @@ impl World {
         Store::format(&this.capacity, cache, &parameters, this.pool).expect("the devices are large enough");
     }
 
-    /// Starts the data process of a host: opens its store and connects it to the control process.
-    pub fn start_data(&mut self, host: usize) {
-        self.next_incarnation += 1;
-        let incarnation = Incarnation(self.next_incarnation);
-        let this = &mut self.hosts[host];
-        assert!(this.process.is_none() && this.powered);
+    /// Opens the store of a host, and notes its damage.
+    pub fn open_store(&mut self, host: usize) -> (Store, Recovered) {
+        let this = &self.hosts[host];
         let (packs, checksum_bytes) = (self.plan.packs(), self.plan.checksum_bytes(host));
         let options = Options {
             now_ns: this.clock(self.now).0,
@@ -357,7 +354,7 @@ impl World {
                 self.log(|| format!("host {host}: the store does not open ({error}) and is replaced"));
                 self.count("store replaced");
                 self.replace_devices(host);
-                return self.start_data(host);
+                return self.open_store(host);
             }
             Err(error) => panic!("host {host}: an undamaged store does not open: {error}"),
         };
@@ -375,6 +372,16 @@ impl World {
         let damaged = DamagedStore { store: this.store, intact_groups };
         this.damaged_stores = is_damaged.then_some(damaged).into_iter().collect();
         this.failed_before |= std::mem::take(&mut this.failed) | lost_end;
+        (store, recovered)
+    }
+
+    /// Starts the data process of a host: opens its store and connects it to the control process.
+    pub fn start_data(&mut self, host: usize) {
+        assert!(self.hosts[host].process.is_none() && self.hosts[host].powered);
+        let (store, recovered) = self.open_store(host);
+        self.next_incarnation += 1;
+        let (incarnation, is_damaged) = (Incarnation(self.next_incarnation), recovered.damaged);
+        let this = &mut self.hosts[host];
         this.generation += 1;
         let (node, generation) = (this.node, this.generation);
         let replication = Replication::new(node, incarnation, ShardIndex(0), this.pool);
@@ -394,14 +401,14 @@ impl World {
         self.after(1, Event::LinkUp { host, generation });
     }
 
-    /// The data process has opened its store, and sends its second hello.
+    /// The data process has opened or closed its store, and sends a further hello.
     pub fn on_store_open(&mut self, host: usize, generation: u64) {
         let this = &mut self.hosts[host];
         let Some(process) = this.process.as_mut().filter(|_| this.generation == generation) else { return };
         process.opens_store = false;
         let (data, damaged) = this.hello().expect("the process runs");
         this.control.link.on_stores_open(data, damaged);
-        self.log(|| format!("host {host}: the store is open"));
+        self.log(|| format!("host {host}: the process registers its stores"));
         self.after(1, Event::Register { host, generation });
     }
 

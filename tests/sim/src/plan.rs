@@ -27,6 +27,8 @@ pub const LASTING_SEEDS: std::ops::Range<u64> = 4_000_000..5_000_000;
 pub const GROWING_SEEDS: std::ops::Range<u64> = 5_000_000..6_000_000;
 /// In these seeds, each host is an NVMe host, whose path to its own gateway ends and begins again.
 pub const PATH_SEEDS: std::ops::Range<u64> = 6_000_000..7_000_000;
+/// In these seeds, devices fail often, and return to their running processes. A third of them has cold data.
+pub const RETURN_SEEDS: std::ops::Range<u64> = 7_000_000..8_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -255,6 +257,21 @@ impl Plan {
             // Only a reader with a replica on its own host can overtake a late write.
             (plan.readers, plan.blocks) = (plan.nodes, 1 + random.below(2) as u32);
             (plan.parts, plan.think_ns) = (plan.parts.min(3), plan.think_ns.max(4 * MS));
+            return plan;
+        }
+        if RETURN_SEEDS.contains(&seed) {
+            let suits = |plan: &Self| {
+                plan.weights.fail_device > 1
+                    && !plan.is_short_of_space()
+                    && plan.blocks < 10
+                    && plan.weights.drop_member == 0
+            };
+            let mut plan =
+                std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
+            (plan.weights.fail_device, plan.weights.fail_flush) = (100, 40);
+            if (seed / 3).is_multiple_of(3) {
+                plan.cool(&mut random);
+            }
             return plan;
         }
         if !GROWING_SEEDS.contains(&seed) {

@@ -399,7 +399,9 @@ impl World {
         process.map = map.clone();
         let own = self.hosts[host].node;
         let data = map.nodes.get(&own).and_then(|node| node.data.as_ref());
-        if data.is_some_and(|data| data.incarnation == process.incarnation && !data.opens_stores) {
+        if data.is_some_and(|data| {
+            data.incarnation == process.incarnation && !data.opens_stores && !data.stores.is_empty()
+        }) {
             self.hosts[host].failed_before = false;
         }
         let mut wanted = BTreeMap::new();
@@ -515,6 +517,7 @@ impl World {
                             Some(format!("the store of host {host} failed without a device failure"));
                     }
                     self.hosts[host].failed = true;
+                    self.maybe_watch_disk(host);
                     let generation = self.hosts[host].generation;
                     self.after(1, Event::Status { host, generation, again: false });
                 }

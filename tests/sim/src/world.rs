@@ -87,6 +87,11 @@ pub enum Event {
         to: usize,
         since: u64,
     },
+    /// The data process looks at the disk of its failed store.
+    LookAtDisk {
+        host: usize,
+        generation: u64,
+    },
     StoreOpen {
         host: usize,
         generation: u64,
@@ -677,6 +682,7 @@ impl World {
             Event::Deliver { connection, side } => self.deliver(connection, side),
             Event::Closed { connection, end, since } => self.on_closed(connection, end, since),
             Event::Silence { from, to, since } => self.on_silence(from, to, since),
+            Event::LookAtDisk { host, generation } => self.look_at_disk(host, generation),
             Event::StoreOpen { host, generation } => self.on_store_open(host, generation),
             Event::LinkUp { host, generation } => {
                 if self.process_of(host, generation).is_some() {

@@ -6,7 +6,9 @@
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use xsan_sim::{COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan, Summary};
+use xsan_sim::{
+    COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
+};
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
 const UNPINNED: [u64; 3] = [115, 323, 516];
@@ -115,4 +117,11 @@ fn paths_of_nvme_hosts_are_replaced_without_a_violation() {
     let mut total = Summary::default();
     PATH_SEEDS.take(12).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("path replaced with operations in flight"), "{total:?}");
+}
+
+#[test]
+fn disks_return_to_running_processes_without_a_violation() {
+    let mut total = Summary::default();
+    RETURN_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
+    assert!(total.faults.contains_key("disk returned"), "{total:?}");
 }

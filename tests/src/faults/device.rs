@@ -17,6 +17,7 @@ use rustix::mount::{self, FsMountFlags, FsOpenFlags, FsPickFlags, MountAttrFlags
 
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4C82;
 const LOOP_CONFIGURE: libc::Ioctl = 0x4C0A;
+const LOOP_SET_STATUS64: libc::Ioctl = 0x4C04;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const BLKROSET: libc::Ioctl = 0x125D;
 const BLKFLSBUF: libc::Ioctl = 0x1261;
@@ -134,6 +135,18 @@ impl LoopDevice {
     pub fn drop_cache(&self) -> Result<()> {
         // SAFETY: the request takes no argument.
         let result = unsafe { libc::ioctl(self.device.as_raw_fd(), BLKFLSBUF) };
+        ensure!(result == 0, "{}: {}", self.path.display(), io::Error::last_os_error());
+        Ok(())
+    }
+
+    /// Disconnects the device, or connects it again: without a size, its reads and writes fail. Its content stays.
+    pub fn set_connected(&self, is_connected: bool) -> Result<()> {
+        // The kernel's `struct loop_info64`, with `lo_sizelimit` and `lo_flags`.
+        let mut info = [0; 232];
+        info[32..40].copy_from_slice(&u64::from(!is_connected).to_ne_bytes());
+        info[52..56].copy_from_slice(&LO_FLAGS_AUTOCLEAR.to_ne_bytes());
+        // SAFETY: the argument has the size of that struct, and outlives the call.
+        let result = unsafe { libc::ioctl(self.device.as_raw_fd(), LOOP_SET_STATUS64, info.as_ptr()) };
         ensure!(result == 0, "{}: {}", self.path.display(), io::Error::last_os_error());
         Ok(())
     }

@@ -73,6 +73,39 @@ fn clients_continue_when_a_device_becomes_read_only() {
     assert_eq!(summary.disconnects, 1, "only the killed process's client lost its connection");
 }
 
+#[test]
+fn a_disconnected_disk_returns_to_its_running_node_three_times() {
+    let cluster = start(&[&|cluster| over_file(cluster, "disk.img")]);
+    let processes = cluster.processes().unwrap();
+    let crowd =
+        Crowd::start(&cluster, VOLUME, Region { first: 0, pages: VOLUME_PAGES / 8, round: 0 }, 93).unwrap();
+    let reconnect = || {
+        cluster.device(VICTIM).set_connected(false).unwrap();
+        cluster.wait_finding("STORE_FAILED", "is disconnected", true).unwrap();
+        cluster.device(VICTIM).set_connected(true).unwrap();
+    };
+    for _ in 0..3 {
+        crowd.wait_operations(OPERATIONS_AFTER, SETTLE_DEADLINE, &[]).unwrap();
+        reconnect();
+        cluster.wait_finding("STORE_FAILED", "", false).unwrap();
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    }
+    let summary = crowd.finish(&cluster, &[VICTIM]).unwrap();
+    assert_eq!((summary.disconnects, cluster.processes().unwrap()), (0, processes));
+
+    cluster.device(VICTIM).set_connected(false).unwrap();
+    cluster.fill(0, VOLUME, PAGE_SIZE, 1).unwrap();
+    reconnect();
+    cluster.wait_finding("STORE_FAILED", "after 3 returns", true).unwrap();
+    let new = over_file(&cluster, "new.img");
+    let (node, old) = (&cluster.node(VICTIM).name, cluster.device(VICTIM).path().display());
+    cluster
+        .run(&format!("device replace {node} {old} {} --type ssd --yes --wait", new.path().display()))
+        .unwrap();
+    cluster.wait_finding("STORE_FAILED", "", false).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+}
+
 mod timed {
     use super::*;
 

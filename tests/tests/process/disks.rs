@@ -326,3 +326,25 @@ fn a_disk_that_announces_its_failure_is_reported_and_replaced() -> Result<()> {
     ensure!(devices()?[0]["device"] == new && cluster.content(1, "vm", BYTES)? == content);
     Ok(())
 }
+
+#[test]
+fn stores_open_when_their_cache_device_is_back() -> Result<()> {
+    let mut cluster = Cluster::start_with(1, NodeOptions { configure: usual_host, ..NodeOptions::small() })?;
+    cluster.create_volume("vm", "64MiB", 1)?;
+    let content = cluster.fill(0, "vm", 16 << 20, 1)?;
+    let [cache, away] = ["ssd", "away"].map(|name| cluster.node(0).data_dir.with_extension(name));
+    cluster.stop_node(0)?;
+    fs::rename(&cache, &away)?;
+    let node = cluster.node_mut(0);
+    let starts = node.ready_count()? + 1;
+    node.start(node.later_command(&[]))?;
+    node.wait_ready(starts)?;
+    cluster.wait_finding("STORE_FAILED", "", true)?;
+    let processes = cluster.processes()?;
+    fs::rename(&away, &cache)?;
+    ["STORE_FAILED", "CACHE_UNUSED"]
+        .into_iter()
+        .try_for_each(|code| cluster.wait_finding(code, "", false))?;
+    ensure!(cluster.content(0, "vm", content.len())? == content && cluster.processes()? == processes);
+    Ok(())
+}

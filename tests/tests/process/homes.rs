@@ -94,3 +94,25 @@ fn primaries_are_at_home_return_after_a_failure_and_follow_the_writer() {
     drop(client);
     cluster.stop().unwrap();
 }
+
+/// `nbdinfo --size` on any node chose the home for an hour.
+#[test]
+fn a_client_that_writes_nothing_does_not_keep_the_home() {
+    let cluster = Cluster::start_small(3).unwrap();
+    run(&cluster, "policy create near --replica-count 3 --locality home");
+    run(&cluster, "volume create --name vm --size 256MiB --policy near");
+    drop(cluster.connect(0, "vm").unwrap());
+    until("an open on another node takes the home", RESYNC_DEADLINE, || {
+        let _client = cluster.connect(1, "vm")?;
+        let status = cluster.control().volume("vm")?;
+        let follows = status.home == node_name(1) || !status.moving_to.is_empty();
+        Ok(if follows { Look::Done(()) } else { Look::NotYet(status.home) })
+    })
+    .unwrap();
+    write(&mut cluster.connect(1, "vm").unwrap(), 1);
+    wait_home(&cluster, Some(1));
+    let mut reader = cluster.connect(2, "vm").unwrap();
+    verify(&mut reader, 1);
+    let status = cluster.control().volume("vm").unwrap();
+    assert_eq!((status.home, status.moving_to), (node_name(1), String::new()));
+}

@@ -92,9 +92,11 @@ fn disks_that_change_their_names_keep_their_stores_and_others_are_left_alone() -
         add.refused_with(&[Code::DeviceNeeded], &["misses", &b])?;
         cluster.stop_node(0)?;
     }
-    fs::rename(&away, &b)?;
     start(&mut cluster, &[])?;
-    ensure!(cluster.content(0, "vm", BYTES)? == content);
+    cluster.wait_finding("STORE_FAILED", "is missing", true)?;
+    let processes = cluster.processes()?;
+    fs::rename(&away, &b)?;
+    ensure!(cluster.content(0, "vm", BYTES)? == content && cluster.processes()? == processes);
     cluster.stop()
 }
 

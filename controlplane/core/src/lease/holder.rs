@@ -121,10 +121,15 @@ impl Holder {
         true
     }
 
-    /// Takes the second hello of a data process that was linked before its stores were open.
+    /// Takes a further hello of a data process: it has opened or closed stores.
     pub fn on_stores_open(&mut self, process: DataProcess, damaged_stores: Vec<DamagedStore>) {
         let is_same = |linked: &&mut Linked| linked.process.incarnation == process.incarnation;
         let Some(linked) = self.linked.as_mut().filter(is_same) else { return };
+        // A store that has opened again can fail again.
+        linked.failed_stores.retain(|id| {
+            linked.process.stores.iter().any(|store| store.id == *id)
+                || process.stores.iter().all(|store| store.id != *id)
+        });
         linked.failed_stores.extend(process.stores.iter().filter(|store| store.failed).map(|store| store.id));
         (linked.process, linked.damaged_stores) = (process, damaged_stores);
     }

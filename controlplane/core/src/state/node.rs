@@ -135,7 +135,8 @@ impl ClusterState {
             (store.encrypted, store.leaving) = (false, false);
         }
         let process = &process;
-        let damaged_stores: Vec<_> = command.damaged_stores.iter().cloned().map(DamagedStore::from).collect();
+        let mut damaged_stores: Vec<_> =
+            command.damaged_stores.iter().cloned().map(DamagedStore::from).collect();
         let replaces = (command.replaces != 0).then_some(Incarnation(command.replaces));
         let earlier_stores = self.stores_at(id).to_vec();
         let node = self.map.nodes.get_mut(&id).ok_or(StateError::NodeNotFound { node: id })?;
@@ -152,6 +153,12 @@ impl ClusterState {
                     None => new.clone(),
                 };
                 data.stores = process.stores.iter().map(merged).collect();
+                if self.feature_level() >= FeatureLevel::RETURNING_DISKS {
+                    let is_new = |store: &&Store| earlier_stores.iter().all(|known| known.id != store.id);
+                    let opened = Vec::from_iter(process.stores.iter().filter(is_new).cloned());
+                    damaged_stores.retain(|damaged| opened.iter().any(|store| store.id == damaged.store));
+                    self.note_losses(id, &opened, &damaged_stores, touched);
+                }
                 self.drop_lost_keepers(id, &earlier_stores, touched);
                 touched.nodes.insert(id);
             }
@@ -164,7 +171,7 @@ impl ClusterState {
             node.data = Some(with_earlier_stores(process, node.data.take()));
         } else {
             node.data = Some(process.clone());
-            self.note_losses(id, process, &damaged_stores, touched);
+            self.note_losses(id, &process.stores, &damaged_stores, touched);
             self.drop_lost_keepers(id, &earlier_stores, touched);
         }
         touched.nodes.insert(id);
@@ -176,11 +183,11 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Records which replicas may lack writes, according to a process that has opened its stores.
+    /// Records which replicas may lack writes, according to a process that has just opened these stores.
     fn note_losses(
         &mut self,
         id: NodeId,
-        process: &DataProcess,
+        opened: &[Store],
         damaged_stores: &[DamagedStore],
         touched: &mut Touched,
     ) {
@@ -196,7 +203,7 @@ impl ClusterState {
             })
         };
         private.damaged = self.map.groups.values().filter(lost).map(|group| group.id).collect();
-        for store in process.stores.iter().filter(|store| store.failed_before) {
+        for store in opened.iter().filter(|store| store.failed_before) {
             self.mark_possible_loss(id, store.id, touched);
         }
     }

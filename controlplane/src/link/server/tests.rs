@@ -39,6 +39,7 @@ async fn server(directory: &Path) -> LinkServer {
         guests,
         probes,
         asked_peers: Default::default(),
+        is_empty: Arc::new(|_| Box::pin(async { false })),
     }
 }
 

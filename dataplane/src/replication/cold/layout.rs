@@ -17,8 +17,9 @@ pub(super) struct Layout {
     pub keepers: Vec<Keeper>,
     /// The stores of the replicas.
     pub members: Vec<StoreId>,
-    /// The process of each keeper, once its stores are open. So a keeper's restart changes the layout.
-    processes: Vec<Option<Incarnation>>,
+    /// The process of each keeper, once its stores are open, and whether it has the keeper's store.
+    /// So a keeper's restart changes the layout, and so does the return of its disk.
+    processes: Vec<Option<(Incarnation, bool)>>,
 }
 
 impl Layout {
@@ -28,7 +29,8 @@ impl Layout {
         let (code, group) = (pool.code?, map.groups.get(&id)?);
         let process = |keeper: &Keeper| {
             let data = map.nodes.get(&keeper.node)?.data.as_ref()?;
-            (!data.opens_stores).then_some(data.incarnation)
+            (!data.opens_stores)
+                .then(|| (data.incarnation, data.stores.iter().any(|own| own.id == keeper.store)))
         };
         Some(Self {
             group: id,

@@ -208,3 +208,30 @@ fn after_much_work_a_request_gets_old_counts_and_counting_continues() {
     bench.usage.paid_ns = bench.now_ns + BURST_NS + REQUEST_WAIT_NS;
     assert_eq!(bench.ask(), (vec![(0, 2, 2)], 0), "the counts are too old to be called complete");
 }
+
+/// On a large store, a tenant passed its quota by all writes of one count.
+#[test]
+fn stored_bytes_follow_writes_and_trims_while_counting_pauses() {
+    let (mut bench, mut random, mut units) = (Bench::new(), Random::new(5), BTreeSet::new());
+    bench.rig.store.record_growth();
+    bench.ask();
+    for round in 0..200 {
+        let (index, unit) = (random.below(4) as u32, random.below(4) as u8);
+        if random.one_in(3) {
+            bench.change((LINEAGE, 0, index), PageRange::of_unit(unit), 0);
+            units.remove(&(index, unit));
+        } else {
+            bench.write(0, index, unit);
+            units.insert((index, unit));
+        }
+        bench
+            .rig
+            .store
+            .take_growth()
+            .for_each(|(group, key, units)| bench.usage.on_growth(group, key, units));
+        bench.usage.paid_ns = if round % 20 == 19 { 0 } else { bench.now_ns + 2 * BURST_NS };
+        bench.usage.on_request(round, GROUPS.into_iter(), bench.now_ns);
+        let part = std::iter::repeat_with(|| bench.slice()).flatten().next().expect("it never ends");
+        assert_eq!(part.stored.iter().map(|one| one.bytes).sum::<u64>(), (units.len() * UNIT_SIZE) as u64);
+    }
+}

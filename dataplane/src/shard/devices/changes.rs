@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
-use xsan_nodekit::{disks, exit, logging};
+use xsan_nodekit::disks;
 use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ShardIndex, StoreId};
@@ -22,6 +22,7 @@ use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::{map, policy, proto};
 
 use super::caches::Cache;
+use super::returns::Returns;
 use super::survey::{Found, twin_of};
 use super::{Capacity, DeviceSet};
 use crate::disk::device::DeviceError;
@@ -37,10 +38,10 @@ const UPGRADE_AGAIN: Duration = Duration::from_secs(5);
 
 /// The pause before a message is offered again to a shard whose inbox is full.
 const INBOX_RETRY: Duration = Duration::from_millis(10);
-/// The time between two looks for missing devices, while the node has no store.
-const RETURN_POLL: Duration = Duration::from_secs(2);
+/// The removal of a released store needs one commit. Without a leader it goes on in the background after this time.
+const RELEASED_WAIT: Duration = Duration::from_secs(10);
 
-/// A request to the thread of the devices. Shards repeat the last two with each status, until they are done.
+/// A request to the thread of the devices. Shards repeat the last three with each status, until they are done.
 #[derive(Debug)]
 pub enum DeviceCommand {
     Change {
@@ -49,6 +50,8 @@ pub enum DeviceCommand {
     },
     /// The map names the store as leaving, and no group has a replica on it.
     Drained(StoreId),
+    /// The store has failed, and its groups go on without it.
+    Failed(StoreId),
     /// The store waits until its superblocks have this format. Its shard repeats the command until then.
     Upgrade(StoreId, StoreFormat),
 }
@@ -78,13 +81,14 @@ impl DeviceManager {
     pub fn run(mut self, commands: &Receiver<DeviceCommand>) {
         // Shards ask four times a second until they have the answer. A change that fails is repeated more slowly.
         let mut upgraded = BTreeMap::new();
-        let mut keys_due = Instant::now();
+        let (mut keys_due, mut returns) = (Instant::now(), Returns::default());
         loop {
             if Instant::now() >= keys_due {
                 keys_due = Instant::now() + self.report_keys();
             }
+            let due = returns.maybe_look(&mut self).map_or(keys_due, |next| next.min(keys_due));
             self.set.pool.release_free_memory();
-            let command = match self.next_command(commands, keys_due) {
+            let command = match commands.recv_timeout(due.saturating_duration_since(Instant::now())) {
                 Ok(command) => command,
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -98,6 +102,10 @@ impl DeviceManager {
                     Ok(())
                 }
                 DeviceCommand::Drained(store) => self.on_drained(store),
+                DeviceCommand::Failed(store) => {
+                    returns.on_failed(store);
+                    Ok(())
+                }
                 DeviceCommand::Upgrade(store, format) => {
                     let tried = upgraded.get(&(store, format));
                     if tried.is_some_and(|tried: &Instant| tried.elapsed() < UPGRADE_AGAIN) {
@@ -118,26 +126,6 @@ impl DeviceManager {
         let (status, pause) = self.set.key_status();
         self.send(ShardIndex(0), Message::Keys(Box::new(status)));
         pause
-    }
-
-    /// Waits for a command. A process without stores ends when a device is back, and the next one opens it.
-    fn next_command(
-        &self,
-        commands: &Receiver<DeviceCommand>,
-        until: Instant,
-    ) -> Result<DeviceCommand, RecvTimeoutError> {
-        while self.process.stores.is_empty() && !self.set.unused.is_empty() {
-            match commands.recv_timeout(RETURN_POLL) {
-                Err(RecvTimeoutError::Timeout) if self.set.is_device_back() => {
-                    tracing::info!("a missing device is back, so the data process starts again");
-                    logging::flush();
-                    std::process::exit(exit::REFUSED.into());
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                received => return received,
-            }
-        }
-        commands.recv_timeout(until.saturating_duration_since(Instant::now()))
     }
 
     fn answer(&mut self, request_id: u64, change: Change) {
@@ -170,7 +158,7 @@ impl DeviceManager {
         );
     }
 
-    fn send(&self, shard: ShardIndex, mut message: Message) {
+    pub(super) fn send(&self, shard: ShardIndex, mut message: Message) {
         while let Err(back) = self.inboxes[usize::from(shard.0)].send(message) {
             message = back;
             std::thread::sleep(INBOX_RETRY);
@@ -178,7 +166,7 @@ impl DeviceManager {
     }
 
     /// Sends a message with a channel for its answer, and waits for that.
-    fn ask<T>(&self, shard: ShardIndex, message: impl FnOnce(Sender<T>) -> Message) -> T {
+    pub(super) fn ask<T>(&self, shard: ShardIndex, message: impl FnOnce(Sender<T>) -> Message) -> T {
         let (answer, answered) = mpsc::channel();
         self.send(shard, message(answer));
         answered.recv().expect("a shard answers, or the process ends")
@@ -200,7 +188,7 @@ impl DeviceManager {
     }
 
     /// Changes the list in the data directory. After an error, it is unchanged.
-    fn change_list(&mut self, change: impl FnOnce(&mut DeviceChanges)) -> Result<(), BootError> {
+    pub(super) fn change_list(&mut self, change: impl FnOnce(&mut DeviceChanges)) -> Result<(), BootError> {
         let mut changes = self.set.changes.clone();
         change(&mut changes);
         changes.save(&self.set.config.cluster.data_dir)?;
@@ -302,6 +290,7 @@ impl DeviceManager {
                 id: None,
                 regions: Vec::new(),
                 read_cache: None,
+                released: None,
             });
             let plan = self.set.plan_new(self.set.capacities.len() - 1, &file, &mut keys);
             plan.and_then(|plan| self.start_store(shard, &plan))
@@ -368,14 +357,21 @@ impl DeviceManager {
         if remove.dry_run || is_in_map && self.set.changes.leaving.contains(&path) {
             return Ok(reply);
         }
-        if is_in_map {
+        if is_in_map || self.set.capacities[index].released.is_some() {
             let store = self.set.capacities[index].id;
             self.change_list(|changes| {
                 changes.leaving.push(path.clone());
                 changes.stores.extend(store.map(|store| (path.clone(), store)));
             })?;
+            self.maybe_list_as_failed(index);
             tracing::info!(device = %path.display(), "the device is leaving");
             self.publish();
+            // The caller sees no store whose end it could wait for, and may add a new disk at this path next.
+            let deadline = Instant::now() + RELEASED_WAIT;
+            while !is_in_map && self.set.changes.leaving.contains(&path) && Instant::now() < deadline {
+                std::thread::sleep(INBOX_RETRY);
+                self.close(index)?;
+            }
         } else {
             self.close(index)?;
         }

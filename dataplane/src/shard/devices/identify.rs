@@ -337,6 +337,6 @@ fn is_declared(device: &Listed) -> bool {
 }
 
 /// The device without a declaration that it has no volatile cache.
-fn undeclared(device: Listed) -> Listed {
+pub(super) fn undeclared(device: Listed) -> Listed {
     if is_declared(&device) { Listed { write_cache: Some(WriteCache::Auto), ..device } } else { device }
 }

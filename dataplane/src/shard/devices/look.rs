@@ -78,7 +78,7 @@ impl Default for HostDisks {
 
 impl HostDisks {
     /// The names that the disk at `last` may have now. Only a name of the kernel changes by itself.
-    fn siblings(&self, last: &Path) -> Vec<PathBuf> {
+    pub fn siblings(&self, last: &Path) -> Vec<PathBuf> {
         let name = last.strip_prefix(&self.nodes).ok().and_then(Path::to_str).unwrap_or_default();
         let family = FAMILIES.iter().find(|family| name.starts_with(**family) && !name.contains('/'));
         let Some(family) = family else { return Vec::new() };

@@ -111,6 +111,7 @@ impl DeviceSet {
                 id,
                 regions: Vec::new(),
                 read_cache: None,
+                released: None,
             });
         }
         let found = Vec::from_iter(capacities.iter().filter_map(|(_, found)| found.as_ref().ok()));
@@ -179,7 +180,7 @@ impl DeviceSet {
         forced.first().map_or(Ok(()), |path| self.key_for_format(keys, path).map(drop))
     }
 
-    fn open_for(&mut self, device: &Listed, usage: Use) -> Result<Found, BootError> {
+    pub(super) fn open_for(&mut self, device: &Listed, usage: Use) -> Result<Found, BootError> {
         let refused = |content, code| Err(BootError::Foreign { path: device.path.clone(), content, code });
         match usage {
             Use::New => self.find(device, false),
@@ -193,7 +194,7 @@ impl DeviceSet {
                 {
                     Ok(found)
                 }
-                _ => refused("has changed while the node started".to_owned(), Code::DeviceUnusable),
+                _ => refused("has changed while the node opened it".to_owned(), Code::DeviceUnusable),
             },
             Use::Unused(problem) => {
                 self.unused.push(device.path.clone());
@@ -324,7 +325,7 @@ impl DeviceSet {
         Ok(lost)
     }
 
-    fn read_cache(
+    pub(super) fn read_cache(
         &self,
         listed: &Listed,
         file: Arc<FileDevice>,
@@ -388,7 +389,7 @@ impl DeviceSet {
     }
 
     /// Plans the store on a formatted device. `None`: its cache device is missing.
-    fn plan_existing(
+    pub(super) fn plan_existing(
         &mut self,
         index: usize,
         file: &Arc<FileDevice>,

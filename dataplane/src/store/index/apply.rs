@@ -106,14 +106,14 @@ impl Index {
             }
             self.placed_units += units.count_ones();
         }
-        let mut taken_units = 0;
+        let (mut taken_units, mut grown_units) = (0, -block.labelled().count_ones().cast_signed());
         for (number, unit) in change.pages.units().enumerate() {
             let bits = unit_bits(change.pages, unit);
             let version = if is_of_keeper { None } else { Some(block.change_version(change, unit)) };
             let state = block.unit_or_new(unit);
             let (needed, used_capacity, was_emptied) =
                 (state.needs_capacity(), state.uses_capacity(), state.is_emptied());
-            let mut replaced = NO_CAPACITY;
+            let (mut replaced, had_data) = (NO_CAPACITY, state.has_data());
             (state.packed, state.tried) = (state.packed & !bits, Compression::None);
             match (change.data, change.units.get(number)) {
                 (Some(_), Some(capacity)) => {
@@ -140,12 +140,17 @@ impl Index {
             self.promised_units += u32::from(state.needs_capacity());
             self.promised_units -= u32::from(needed);
             taken_units += i32::from(state.uses_capacity()) - i32::from(used_capacity);
+            grown_units += i32::from(state.has_data()) - i32::from(had_data);
             let is_emptied = state.is_emptied();
             if state.is_empty() && state.capacity == NO_CAPACITY {
                 block.remove_unit(unit);
             }
             block.emptied_units += u8::from(is_emptied);
             block.emptied_units -= u8::from(was_emptied);
+        }
+        grown_units += block.labelled().count_ones().cast_signed();
+        if let Some(growth) = self.growth.as_mut().filter(|_| grown_units != 0 && !is_of_keeper) {
+            growth.push((change.group, change.key, grown_units));
         }
         let range = block.pages_of(change.pages);
         self.journalled -= range.len() as u64;

@@ -90,3 +90,16 @@ fn before_the_upgrade_a_process_registers_only_with_its_stores() {
     let state = sample::at_level(&sample::state(3, 3), FeatureLevel::FIRST);
     assert_eq!([opening(), open()].map(|process| state.must_register(NODE, &process)), [false, true]);
 }
+
+#[test]
+fn a_store_that_returns_to_a_running_process_reports_its_losses() {
+    let (mut state, mut process) = (sample::state(3, 3), open());
+    state.map.feature_level = FeatureLevel::RETURNING_DISKS;
+    register(&mut state, DataProcess { stores: Vec::new(), ..open() }, Vec::new());
+    process.stores[0].failed_before = true;
+    let damage = DamagedStore { store: process.stores[0].id, intact_groups: Vec::new() };
+    register(&mut state, process, vec![damage]);
+    for group in state.map().groups.values() {
+        assert!(state.is_damaged(NODE, group.id) && group.member(NODE).unwrap().boot_id == BootId(0));
+    }
+}

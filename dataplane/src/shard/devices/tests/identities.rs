@@ -248,3 +248,39 @@ fn an_empty_cache_device_is_formatted_only_together_with_its_stores() {
     assert!(after.len() == 1 && after != ids, "{after:?}");
     assert_eq!(host.caches()[0].0.as_deref(), Some("cache"));
 }
+
+#[test]
+fn a_disk_that_returns_under_a_free_name_keeps_it_at_the_next_start() {
+    let host = Host::new(&[("sda", Role::Capacity), ("sdb", Role::Capacity)]);
+    ["sda", "sdb", "sdc"]
+        .map(|name| host.path("sysfs").join(name))
+        .iter()
+        .try_for_each(fs::create_dir_all)
+        .unwrap();
+    let (set, _) = host.survey("c", 1, 1).unwrap();
+    let (listed, id) = (set.capacities[1].listed.clone(), set.capacities[1].id.unwrap());
+    let process = xsan_protocol::map::DataProcess {
+        incarnation: xsan_protocol::ids::Incarnation(1),
+        boot_id: xsan_protocol::ids::BootId(1),
+        shard_ports: Vec::new(),
+        nbd_port: 0,
+        stores: Vec::new(),
+        opens_stores: false,
+    };
+    let mut manager = crate::shard::devices::DeviceManager {
+        set,
+        inboxes: Vec::new(),
+        process,
+        damaged_stores: Vec::new(),
+    };
+    let rename = |from, to| fs::rename(host.path(from), host.path(to)).unwrap();
+    rename("sda", "away");
+    rename("sdb", "sda");
+    assert!(manager.follow_name(listed.clone(), id).is_err(), "another store has that entry");
+    rename("sda", "sdc");
+    rename("away", "sda");
+    assert_eq!(manager.follow_name(listed, id).unwrap().path, host.path("sdc"));
+    drop(manager);
+    let opened = host.open_for("c", 1, 1).unwrap();
+    assert_eq!((opened.stores.len(), opened.broken), (2, Vec::new()));
+}
