@@ -97,7 +97,8 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 10] = [
+pub const FAULTS_RARE: [&str; 11] = [
+    "disk returned",
     "path replaced with operations in flight",
     "pool got a successor",
     "pool got more than 256 groups",

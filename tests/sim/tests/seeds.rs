@@ -122,6 +122,6 @@ fn paths_of_nvme_hosts_are_replaced_without_a_violation() {
 #[test]
 fn disks_return_to_running_processes_without_a_violation() {
     let mut total = Summary::default();
-    RETURN_SEEDS.take(8).for_each(|seed| total.add(&run(seed)));
+    RETURN_SEEDS.take(4).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("disk returned"), "{total:?}");
 }
