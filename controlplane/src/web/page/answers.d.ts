@@ -152,6 +152,7 @@ type Speed = { bytes_per_second: number; rate_is_measured: boolean };
 type NodePlan = Speed &
   Record<'groups' | 'primary_groups' | 'keeper_groups' | 'groups_stopped' | 'groups_at_risk' | 'misplaced', number> &
   Record<'moves' | 'keeper_moves' | 'move_ms' | 'bytes_to_move' | `${'replicas' | 'bytes'}_without_room`, number> & {
+    refusal: Refusal | null;
     fullest_node: string;
     fullest_percent: number;
     volumes_open: string[];

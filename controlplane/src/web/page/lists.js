@@ -24,7 +24,14 @@ export function table(label, rows, columns, empty) {
     h(
       'tr',
       {},
-      shown.map(([title, cell, kind]) => h('td', { class: kind, 'data-title': title }, h('div', {}, cell(row) ?? '–'))),
+      shown.map(([title, cell, kind]) => {
+        const content = cell(row);
+        return h(
+          'td',
+          { class: kind, 'data-title': title, 'data-empty': content == null },
+          h('div', {}, content ?? '–'),
+        );
+      }),
     ),
   );
   return h(

@@ -123,12 +123,12 @@ export const facts = (pairs) =>
     { class: 'facts' },
     pairs.map((pair) => pair && [h('dt', {}, pair[0]), h('dd', {}, pair[1])]),
   );
-/** @param {[string, Content][]} pairs */
+/** @param {([string, Content] | Nothing)[]} pairs */
 export const tiles = (pairs) =>
   h(
     'dl',
     { class: 'tiles' },
-    pairs.map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
+    pairs.map((pair) => pair && h('div', {}, h('dt', {}, pair[0]), h('dd', {}, pair[1]))),
   );
 /** @type {(view: string, argument: string) => string} */
 export const hashOf = (view, argument) => `#${view}/${encodeURIComponent(argument)}`;
@@ -166,6 +166,11 @@ export function copyable(label, text) {
     'div',
     { class: 'copyable' },
     bar(note(label), h('button', { type: 'button', onclick: copy }, 'Copy')),
-    h('code', {}, text),
+    // A line must not break at the hyphens of an option.
+    h(
+      'code',
+      {},
+      text.split(/(?<= )(--[a-z-]+)/).map((part, index) => (index % 2 ? h('span', { class: 'option' }, part) : part)),
+    ),
   );
 }

@@ -99,10 +99,15 @@ function ask(action, question) {
   /** @param {number} pauseMs */
   const onEdit = (pauseMs) => {
     const { texts, flags, isComplete } = read(form, fields);
+    const isUnchanged = fields.length > 0 && fields.every((field) => field.present != null) && !flags.length;
+    round += 1;
+    submit.disabled = isUnchanged || Boolean(plan);
+    if (isUnchanged) {
+      show(command);
+      return show(trial, note('A dry run follows when you change a field.'));
+    }
     show(command, copyable('The same as a command', shell([program, ...question.command(texts), ...flags])));
     show(trial, note(isComplete ? 'Dry run…' : 'A dry run follows when the fields are complete.'));
-    submit.disabled = Boolean(plan);
-    round += 1;
     if (isComplete) setTimeout(tryOut, pauseMs, round);
   };
   const oninput = () => onEdit(TYPING_PAUSE_MS);

@@ -21,6 +21,8 @@ export function nodePlan(plan, isOfDisk = false) {
     plan.misplaced && `${plan.misplaced} replicas or keepers move to other media than their policy names`,
     plan.volumes_open.length && `the clients of ${list(plan.volumes_open)} lose their connection when the node stops`,
   ];
+  // The cluster has planned nothing then, and "Risk: none" would contradict the refusal.
+  if (plan.refusal && !risks.some(Boolean)) return null;
   const cost = `${bytes(plan.bytes_to_move)}, about ${duration(plan.move_ms)} at ${speed(plan)}`;
   return facts([
     [

@@ -5,8 +5,8 @@ import { h, show, svg } from '../widgets.js';
 
 /** @typedef {[name: string, value: (step: Step) => Maybe]} Line */
 
-/** A chart has the shortest of these that holds its steps. */
-const SPANS_MS = [4, 10, 20, 40, 60].map((minutes) => minutes * 6e4);
+/** A chart spans a multiple of this, so that its halves are whole minutes. */
+const SPAN_UNIT_MS = 2 * 6e4;
 /**
  * The age that the pointer or the arrow keys have chosen, by the title of the chart. It outlasts a redraw.
  * @type {Map<string, number | undefined>}
@@ -42,7 +42,7 @@ function runs({ steps, step_ms }, value) {
 /** @type {(title: string, history: Past, lines: Line[], format: (value: Maybe) => string) => HTMLElement} */
 export function chart(title, history, lines, format) {
   const { steps, step_ms } = history;
-  const spanMs = SPANS_MS.find((span) => span >= (steps[0]?.age_ms ?? 0)) ?? Math.max(...SPANS_MS);
+  const spanMs = SPAN_UNIT_MS * Math.ceil((steps[0]?.age_ms || 1) / SPAN_UNIT_MS);
   const top = roundUp(
     Math.max(0, ...lines.flatMap(([, value]) => steps.map((step) => value(step) ?? 0))),
     format === bytes ? 1024 : 1000,

@@ -19,13 +19,8 @@ export function reasons(why, subject) {
   return h(
     'div',
     { class: `finding ${isSlow ? 'warning' : ''}` },
-    h(
-      'p',
-      {},
-      subject,
-      ` ${latency(why.us_mean)} for each of ${rate(why.operations_per_second)} operations per second`,
-    ),
-    first && note(parts.join(' · ')),
+    h('p', {}, subject, ` ${latency(why.us_mean)}, at ${rate(why.operations_per_second)} operations/s`),
+    parts.map(note),
     first && isSlow && note(`What to do: ${first.remedy}`),
   );
 }

@@ -4,6 +4,12 @@ import { time } from '../format.js';
 import { pages, search, select, selected, silentNodes, table } from '../lists.js';
 import { badge, h, note, section, title } from '../widgets.js';
 
+/**
+ * The texts in quotes come from the user, so they do not count.
+ * @param {AuditRecord} record
+ */
+const isDryRun = ({ request }) => /\bdry_run: true/.test(request.replace(/"(\\.|[^"\\])*"?/g, ''));
+
 /** @returns {View} */
 export function audit() {
   const query = { search: '', offset: 0, result: 'any' };
@@ -34,7 +40,11 @@ export function audit() {
             ['Time', (row) => time(row.unix_ms)],
             ['User', (row) => [row.who, note(row.from)]],
             ['Result', (row) => badge(row.result)],
-            ['Call', (row) => [row.call, note(h('code', {}, row.request))], 'long wide'],
+            [
+              'Call',
+              (row) => [row.call, ' ', isDryRun(row) && badge('dry run', 'info'), note(h('code', {}, row.request))],
+              'long wide',
+            ],
           ],
           'None of the newest records matches.',
         ),

@@ -23,10 +23,17 @@ const FIGURES = [
 /** @param {Bucket} bucket */
 const marks = ({ state, is_public }) => [badge(state), is_public && [' ', badge('public', 'warning')]];
 
+/** The default store may have got another policy. A request that names the policy `default` is refused then. */
+async function storePolicy() {
+  const present = 'that of the default store';
+  const { options = [], ...field } = await policyChoice(present);
+  return { ...field, present, options: [...new Set([present, ...options])] };
+}
+
 const create = () =>
   button('create_bucket', 'Create bucket', async () => ({
     title: 'Create a bucket',
-    fields: [newName(), await policyChoice()],
+    fields: [newName(), await storePolicy()],
     command: ({ name }) => ['bucket', 'create', name],
     verb: 'Create',
     done: ({ name }) => `Bucket ${name} is created.`,

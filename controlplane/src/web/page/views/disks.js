@@ -35,7 +35,7 @@ const add = (node, unused, path) =>
     fields: [...newDisk(unused, path), checkbox('is_cache', 'Use it as a cache', () => ['--role', 'cache'])],
     given: { node },
     command: ({ path }) => ['device', 'add', node, path],
-    done: ({ device, memory }) => `Disk ${device} is added. ${memory}`,
+    done: ({ device, memory }) => `Disk ${device} is added${memory && `; ${memory}`}.`,
   }));
 
 /** @type {(node: string, device: Device, unused: UnusedDisk[]) => Content} */
@@ -78,21 +78,22 @@ function state(device) {
   return [
     badge(own === 'ok' && warnings.length ? 'failing' : own),
     device.disk?.is_too_hot && [' ', badge('too hot', 'warning')],
-    [device.problem, ...warnings].map((text) => text && note(text)),
   ];
 }
 
 /** @param {Device} device */
 function condition(device) {
-  const { wear_percent, celsius, media_errors, problem } = device.disk ?? {};
+  const { wear_percent, celsius, media_errors, problem, warnings = [] } = device.disk ?? {};
   const checksums = device.role === 'capacity' ? device.checksum_errors : null;
-  return list([
+  const figures = list([
     wear_percent != null && `${wear_percent} % worn`,
     celsius != null && `${celsius} °C`,
     media_errors != null && count(media_errors, 'media error'),
     checksums != null && count(checksums, 'checksum error'),
     problem,
   ]);
+  const alarms = [device.problem, ...warnings].filter(Boolean);
+  return alarms.length ? [alarms.map((text) => h('p', { class: 'outcome warning' }, text)), figures] : figures;
 }
 
 /** @type {(host: Host, unused?: UnusedDisk[]) => Content} */
@@ -129,10 +130,10 @@ export const disks = (host, devices, unused) => [
     devices &&
       table(
         'Disks',
-        devices,
+        devices.toSorted((a, b) => a.device.localeCompare(b.device, 'en', { numeric: true })),
         [
           ['Disk', (row) => [row.device, note(list([row.media, row.disk?.model, row.disk?.serial]))], 'long'],
-          ['State', state, 'long'],
+          ['State', state],
           [
             'Used',
             (row) =>

@@ -28,35 +28,49 @@ const ENDS = {
 const REACTIONS = ['groups-reconfigured', 'resync-finished', 'leader-elected', 'leader-resigned'];
 const ERRORS = ['data-lost', 'store-failed', 'store-damaged', 'scrub-errors', 'node-given-up'];
 const WARNINGS = ['node-down', 'node-slow', 'node-isolated', 'links-broken', 'scrub-repaired'];
-/** An event continues an entry whose last event is at most this old. A rebuild begins 10 minutes after a failure. */
-const RELATED_MS = 15 * 6e4;
+/** A reaction continues an entry whose last event is at most this old. A rebuild begins 10 minutes after a failure. */
+const REACTION_MS = 15 * 6e4;
+/** A condition that begins later gets its own entry, so that a new failure is at the top. */
+const RELAPSE_MS = 2 * 6e4;
+
+/**
+ * Whether a new condition of the entry's object is part of the same incident.
+ * @type {(entry: Entry, event: ClusterEvent) => boolean}
+ */
+function continues({ events, open }, { event, unix_ms }) {
+  const last = events.findLast((one) => !REACTIONS.includes(one.event)) ?? events[0];
+  return unix_ms - last.unix_ms <= RELAPSE_MS && (open.size > 0 || event === events[0].event);
+}
 
 /** @param {ClusterEvent[]} events The oldest first. */
 export function incidents(events) {
   /** @type {Entry[]} */
   const entries = [];
-  /** @type {Map<string, Entry>} */
+  /**
+   * For each object, the newest entry of each kind of condition.
+   * @type {Map<string, Record<string, Entry>>}
+   */
   const conditions = new Map();
   /** @type {Entry | undefined} */
   let lastCause;
   for (const event of events) {
     const { event: kind, object } = event;
-    /** @param {Entry} [entry] */
-    const ifRecent = (entry) =>
-      event.unix_ms - (entry?.events.at(-1)?.unix_ms ?? -Infinity) <= RELATED_MS ? entry : undefined;
-    const [known, isReaction] = [conditions.get(object), REACTIONS.includes(kind)];
-    const ended = [...(known?.open ?? [])].filter((begun) => kind === ENDS[begun] || kind === 'node-removed');
-    let entry = ended.length ? known : ifRecent(isReaction ? lastCause : ENDS[kind] ? known : undefined);
+    const [known, isReaction] = [conditions.get(object) ?? {}, REACTIONS.includes(kind)];
+    let entry = ENDS[kind] ? Object.values(known).find((one) => continues(one, event)) : undefined;
+    if (isReaction && event.unix_ms - (lastCause?.events.at(-1)?.unix_ms ?? 0) <= REACTION_MS) entry = lastCause;
+    for (const [begun, one] of Object.entries(known)) {
+      if (![ENDS[begun], 'node-removed'].includes(kind) || !one.open.delete(begun)) continue;
+      one.end = event;
+      entry = one;
+    }
     if (!entry) {
       entry = { events: [], open: new Set() };
       entries.push(entry);
     }
     entry.events.push(event);
-    for (const begun of ended) entry.open.delete(begun);
-    if (ended.length) entry.end = event;
     if (ENDS[kind]) {
       entry.open.add(kind);
-      conditions.set(object, entry);
+      conditions.set(object, { ...known, [kind]: entry });
     }
     if (isReaction || object === 'network' || object.startsWith('node ')) lastCause = entry;
   }
@@ -69,23 +83,25 @@ function severity({ events }) {
   return events.some(({ event }) => WARNINGS.includes(event)) ? 'warning' : 'info';
 }
 
-/** @param {Entry} entry */
-function outcome({ events, open, end }) {
+/** @type {(entry: Entry, hosts: Host[]) => string} */
+function outcome({ events, open, end }, hosts) {
   const [cause] = events;
   const times = events.filter(({ event }) => ENDS[event] && event === cause.event).length;
-  const resync = events.findLast(
-    ({ event, unix_ms }) => event === 'resync-finished' && unix_ms > (end ?? cause).unix_ms,
-  );
+  const resync = events.find(({ event, unix_ms }) => event === 'resync-finished' && unix_ms > (end ?? cause).unix_ms);
   /** @param {ClusterEvent} [event] */
   const after = (event) => event && `After ${duration(event.unix_ms - cause.unix_ms)}, ${event.message}.`;
-  return [times > 1 && `Recorded ${times} times.`, open.size ? 'No end is recorded.' : [after(end), after(resync)]]
+  // A node's return has no event after a restart of the whole cluster.
+  const isBack =
+    open.has('node-down') && hosts.some(({ name, state }) => cause.object === `node ${name}` && state === 'up');
+  const unended = isBack ? 'The node is up now.' : 'No end is recorded.';
+  return [times > 1 && `Recorded ${times} times.`, open.size ? unended : [after(end), after(resync)]]
     .flat()
     .filter(Boolean)
     .join(' ');
 }
 
-/** @type {(entry: Entry, expanded: Set<string>) => HTMLElement} */
-function showEntry(entry, expanded) {
+/** @type {(entry: Entry, expanded: Set<string>, hosts: Host[]) => HTMLElement} */
+function showEntry(entry, expanded, hosts) {
   const [[cause], tone] = [entry.events, severity(entry)];
   const id = `${cause.unix_ms} ${cause.event} ${cause.object}`;
   /** @param {{ target: HTMLDetailsElement }} event */
@@ -107,7 +123,7 @@ function showEntry(entry, expanded) {
       'div',
       { class: `finding ${tone}` },
       h('p', {}, h('strong', {}, cause.message), ' ', badge(cause.event, tone)),
-      h('p', {}, outcome(entry)),
+      h('p', {}, outcome(entry, hosts)),
       steps.length > 1 &&
         h(
           'details',
@@ -136,7 +152,7 @@ export function events() {
       select(query, 'filter', 'Filter', { notable: 'Without routine work', problems: 'Only problems', all: 'All' }),
     ),
     sources: { events: {} },
-    render({ events }) {
+    render({ events, status }) {
       if (!events) return null;
       const entries = incidents(events.events).filter(FILTERS[query.filter]).toReversed();
       const page = selected(entries, query, (entry) =>
@@ -147,7 +163,7 @@ export function events() {
           ? h(
               'ol',
               { class: 'timeline' },
-              page.rows.map((entry) => showEntry(entry, expanded)),
+              page.rows.map((entry) => showEntry(entry, expanded, status?.nodes ?? [])),
             )
           : note('No event matches.'),
         pages(page, query),

@@ -17,6 +17,14 @@ const marks = (host) => [host.state, ...MARKS.filter((mark) => host[mark])].map(
 /** @param {Host} host */
 const isWell = (host) => hostState(host) === 'up' && host.stores.every((store) => storeState(store) === 'ok');
 
+/** @param {Host} host */
+function disksOk({ stores, used_bytes }) {
+  if (used_bytes == null) return `? of ${stores.length}`;
+  const ok = stores.filter((store) => storeState(store) === 'ok').length;
+  const text = `${ok} of ${stores.length}`;
+  return ok < stores.length ? badge(text, 'warning') : text;
+}
+
 /** @type {(status: Status) => Host[]} */
 function withFailingDisks({ nodes, findings }) {
   const failing = new Set(findings.filter(({ code }) => code === 'DISK_FAILING').map(({ object }) => object));
@@ -91,11 +99,7 @@ export function nodes() {
               ['Name', (host) => link('node', host.name), 'long'],
               ['State', marks, 'long'],
               ['Address', (host) => host.address],
-              [
-                'Disks ok',
-                (host) =>
-                  `${host.used_bytes == null ? '?' : host.stores.filter((store) => storeState(store) === 'ok').length} of ${host.stores.length}`,
-              ],
+              ['Disks ok', disksOk],
               [
                 'Used',
                 (host) => [

@@ -40,7 +40,7 @@ const buttons = ({ name }) => [
   plainButton('show_nvme_host', ['Connect', name], async () =>
     openDialog(`Connect ${name}`, connection(await post({ action: 'show_nvme_host', name }))),
   ),
-  deleteButton('delete_nvme_host', { noun: 'NVMe host', name, command: 'nvme host', text: 'Its connections end.' }),
+  deleteButton('delete_nvme_host', { noun: 'NVMe host', name, command: 'nvme host', text: 'It must have no exports.' }),
 ];
 
 /** @param {NvmeExport} row */

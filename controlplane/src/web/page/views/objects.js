@@ -199,7 +199,15 @@ const versionTable = (bucket, folder, versions) =>
     'Versions',
     versions,
     [
-      ['Name', (row) => row.key.slice(folder.length), 'long'],
+      [
+        'Name',
+        (row) => [
+          row.key.slice(folder.length),
+          ' ',
+          versions.find(({ key }) => key === row.key) !== row && badge('earlier', 'info'),
+        ],
+        'long',
+      ],
       ['Size', (row) => (row.is_delete_marker ? badge('deleted', 'info') : bytes(row.size_bytes)), 'number'],
       ['Modified', (row) => time(row.modified_unix_ms)],
       [

@@ -23,12 +23,12 @@ function timeOfDayMs(text) {
 const createSchedule = () =>
   button('create_backup_schedule', 'Create schedule', () => ({
     title: 'Create a schedule of backups',
-    text: 'The first backup begins at once. A directory needs its node. A bucket needs the settings of S3 under "More options"; the command reads those from the AWS_ variables.',
+    text: 'The first backup begins at once. End the name of a file system with ":", and that of a bucket with "/". A repository in a directory needs its node. One in S3 needs "More options", which the command reads from the AWS_ variables.',
     fields: [
       newName(),
       {
         name: 'volumes',
-        label: 'Volumes, file systems:, buckets/',
+        label: 'Volumes, file systems, buckets',
         hint: 'vm-1, home:, photos/',
         isRequired: true,
         parse: names,
@@ -129,7 +129,9 @@ const createMirror = (peers) =>
 
 /** @param {Mirror} mirror */
 function mirrorButtons({ name, role, peer, state, every_ms, bytes_per_second, keep }) {
-  const [isPrimary, pause] = [role === 'primary', state === 'paused' ? 'Resume' : 'Pause'];
+  const isPrimary = role === 'primary';
+  // The state of a failing mirror does not say whether it is paused.
+  const pauses = { paused: ['Resume'], failing: ['Pause', 'Resume'] }[state] ?? ['Pause'];
   return [
     isPrimary &&
       button('sync_mirror', ['Sync', name], () => ({
@@ -148,13 +150,15 @@ function mirrorButtons({ name, role, peer, state, every_ms, bytes_per_second, ke
         plan: ({ peer_problem }) => peer_problem && note(peer_problem),
         done: `The failover of ${name} has begun.`,
       })),
-    button('change_mirror', [pause, name], () => ({
-      title: `${pause} mirror ${name}?`,
-      text: 'It is paused while either site pauses it.',
-      given: { name, is_paused: state !== 'paused' },
-      command: () => ['mirror', pause.toLowerCase(), name],
-      done: `This site has ${pause.toLowerCase()}d mirror ${name}.`,
-    })),
+    pauses.map((pause) =>
+      button('change_mirror', [pause, name], () => ({
+        title: `${pause} mirror ${name}?`,
+        text: 'It is paused while either site pauses it.',
+        given: { name, is_paused: pause === 'Pause' },
+        command: () => ['mirror', pause.toLowerCase(), name],
+        done: `This site has ${pause.toLowerCase()}d mirror ${name}.`,
+      })),
+    ),
     button('change_mirror', ['Change', name], () => ({
       title: `Change mirror ${name}`,
       fields: isPrimary
@@ -170,7 +174,7 @@ function mirrorButtons({ name, role, peer, state, every_ms, bytes_per_second, ke
         noun: 'mirror',
         name,
         command: 'mirror',
-        text: 'Its points at this site are deleted. Its volumes stay.',
+        text: `Its points at this site are deleted, and its volumes stay. Peer ${peer} keeps its side until you run "xsan-cli mirror delete ${name} --force" there.`,
       }),
   ];
 }
