@@ -98,7 +98,8 @@ function safety(status) {
     ['Nodes up', `${status.nodes.filter((node) => node.state === 'up').length} of ${status.nodes.length}`],
     ['Complete groups', `${rate(status.groups.healthy)} of ${rate(status.groups.total)}`],
     ['Volumes', rate(status.volume_count)],
-    ['Buckets', rate(status.object_stores.reduce((sum, store) => sum + store.bucket_count, 0))],
+    // A store counts the buckets of all tenants.
+    !isTenant() && ['Buckets', rate(status.object_stores.reduce((sum, store) => sum + store.bucket_count, 0))],
     ['File systems', rate(status.file_systems.length)],
   ]);
   return section(
@@ -109,6 +110,12 @@ function safety(status) {
   );
 }
 
+/** @param {string} object That of a finding. The view of a node has the buttons for it and for its disks. */
+function linked(object) {
+  const node = object.match(/(?:^| of )node (\S+)$/)?.[1];
+  return node ? link('node', node, object) : object;
+}
+
 /** @param {Status} status */
 function problems({ findings }) {
   /** @param {Finding} finding */
@@ -116,7 +123,13 @@ function problems({ findings }) {
     h(
       'div',
       { class: `finding ${severity}` },
-      h('p', {}, h('strong', {}, object), `: ${message} `, h('span', { class: 'badge' }, `${severity} ${code}`)),
+      h(
+        'p',
+        {},
+        h('strong', {}, linked(object)),
+        `: ${message} `,
+        h('span', { class: 'badge' }, `${severity} ${code}`),
+      ),
       note(`What to do: ${remedy}`),
     );
   return section(
