@@ -135,6 +135,8 @@ struct ObservedNode {
     slow: bool,
     departure: Departure,
     failed: BTreeSet<StoreId>,
+    /// The device of each store. `None`: the node has not opened them yet.
+    devices: Option<BTreeMap<StoreId, String>>,
     is_damaged: bool,
 }
 
@@ -191,6 +193,10 @@ impl Observer {
                 slow: slow.contains(&node.id),
                 departure: state.departure(node.id),
                 is_damaged: state.has_damage(node.id),
+                devices: match node.data.as_ref().is_some_and(|data| !data.opens_stores) {
+                    true => Some(stores.clone().map(|store| (store.id, store.device.clone())).collect()),
+                    false => before.and_then(|before| before.devices.clone()),
+                },
                 failed: stores.filter(|store| store.failed).map(|store| store.id).collect(),
             };
             match (before, &earlier) {
@@ -411,6 +417,14 @@ fn compare(unix_ms: u64, before: &ObservedNode, now: &ObservedNode, log: &mut Ev
     }
     for store in now.failed.difference(&before.failed) {
         record(unix_ms, now, "store-failed", &format!("has a failed store, {store}"), log);
+    }
+    let Some((old, new)) = before.devices.as_ref().zip(now.devices.as_ref()) else { return };
+    for (kind, verb, these, others) in
+        [("store-closed", "no longer has", old, new), ("store-opened", "now has", new, old)]
+    {
+        for (store, device) in these.iter().filter(|(store, _)| !others.contains_key(store)) {
+            record(unix_ms, now, kind, &format!("{verb} store {store} on {device}"), log);
+        }
     }
 }
 

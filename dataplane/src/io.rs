@@ -62,6 +62,11 @@ pub struct DiskError {
     pub errno: i32,
 }
 
+impl DiskError {
+    /// The device cannot even read its superblocks.
+    pub const DISCONNECTED: Self = Self { errno: libc::ENODEV };
+}
+
 /// A device with blocking calls, for format and recovery before the shard has the store.
 ///
 /// Offsets and lengths are whole pages. Buffers come from [`crate::disk::buffers`].

@@ -20,6 +20,7 @@ use std::io;
 use std::rc::Rc;
 
 use xsan_nodekit::host;
+use xsan_protocol::disk::superblock::OFFSETS;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
@@ -101,6 +102,8 @@ struct RingOperation {
     length: usize,
     done: usize,
     work: Work,
+    /// After a failed read: its error, and the index of the superblock that is read instead.
+    probe: Option<(i32, usize)>,
 }
 
 /// A completed operation, with the slot of its device and its duration.
@@ -321,7 +324,8 @@ impl DiskRing {
             assert!(length > 0 && length.is_multiple_of(PAGE_SIZE));
         }
         let (offset, submitted_ns) = (region.device_offset(offset, length), os::boottime_ns());
-        let operation = RingOperation { device, id, submitted_ns, offset, length, done: 0, work };
+        let operation =
+            RingOperation { device, id, submitted_ns, offset, length, done: 0, work, probe: None };
         let index = self.free.pop().unwrap_or_else(|| {
             self.operations.push(None);
             u32::try_from(self.operations.len() - 1).expect("memory ends before 2^32 operations")
@@ -426,6 +430,15 @@ impl DiskRing {
             }
             _ => None,
         };
+        if failed.is_some_and(|errno| operation.maybe_probe(errno)) {
+            backlog.push_back(index);
+            return None;
+        }
+        let failed = match operation.probe {
+            Some(_) if failed.is_some() => Some(DiskError::DISCONNECTED.errno),
+            Some((errno, _)) => Some(errno),
+            None => failed,
+        };
         let operation = self.operations[index as usize].take().expect("the operation was found above");
         self.free.push(index);
         let length = operation.length as u64;
@@ -472,6 +485,17 @@ impl Drop for DiskRing {
 }
 
 impl RingOperation {
+    /// Turns a failed read into one of the next superblock, and returns whether one was left.
+    ///
+    /// The kernel reports EIO for a bad sector and for a disconnected disk. Only the first is damage of the data.
+    fn maybe_probe(&mut self, errno: i32) -> bool {
+        let (errno, next) = self.probe.map_or((errno, 0), |(first, index)| (first, index + 1));
+        let (Work::Read(buffer), Some(offset)) = (&mut self.work, OFFSETS.get(next)) else { return false };
+        buffer.set_length(PAGE_SIZE);
+        (self.offset, self.length, self.done, self.probe) = (*offset, PAGE_SIZE, 0, Some((errno, next)));
+        true
+    }
+
     fn rest(&mut self, index: u32) -> Transfer {
         let kind = match &mut self.work {
             Work::Flush => TransferKind::Flush,

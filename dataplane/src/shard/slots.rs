@@ -44,6 +44,11 @@ impl Devices {
         }
     }
 
+    /// Whether the slot has the data or the journal, and not only copies.
+    pub fn needs(&self, slot: usize) -> bool {
+        slot == self.capacity_slot || Some(slot) == self.cache_slot
+    }
+
     pub fn journal_slot(&self) -> usize {
         self.cache_slot.unwrap_or(self.capacity_slot)
     }

@@ -9,7 +9,7 @@ use super::control::Outcome;
 use super::peers::{Accepted, Closed, Dialled};
 use super::*;
 use crate::disk::runtime::spawn;
-use crate::io::DiskOk;
+use crate::io::{DiskError, DiskOk};
 use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
 use crate::volume::pending::Destination;
@@ -236,6 +236,11 @@ impl Shard {
                     self.devices.get_mut(&store).filter(|devices| devices.journal_slot() == slot)
             {
                 devices.writes.record(took_ns);
+            }
+            if matches!(completion.result, Err(DiskError::DISCONNECTED))
+                && self.devices.get(&store).is_some_and(|devices| devices.needs(slot))
+            {
+                self.driver.store_mut(store).on_disconnected();
             }
             self.driver.on_disk(store, completion);
         }

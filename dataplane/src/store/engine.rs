@@ -391,6 +391,14 @@ impl Store {
         self.fail();
     }
 
+    /// A device with its data or its journal is disconnected. Its failed reads must not count as damaged pages.
+    pub fn on_disconnected(&mut self) {
+        if !self.failed {
+            tracing::error!(store = %self.id, "a device is disconnected or dead: the store accepts no more records");
+        }
+        self.fail();
+    }
+
     pub(super) fn fail(&mut self) {
         if !self.failed {
             self.events.push(StoreEvent::Failed);

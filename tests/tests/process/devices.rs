@@ -92,6 +92,8 @@ fn a_disconnected_disk_returns_to_its_running_node_three_times() {
     }
     let summary = crowd.finish(&cluster, &[VICTIM]).unwrap();
     assert_eq!((summary.disconnects, cluster.processes().unwrap()), (0, processes));
+    let events = cluster.run("events").unwrap();
+    assert!(events.contains("store-closed") && events.contains("store-opened"), "{events}");
 
     cluster.device(VICTIM).set_connected(false).unwrap();
     cluster.fill(0, VOLUME, PAGE_SIZE, 1).unwrap();
@@ -104,6 +106,26 @@ fn a_disconnected_disk_returns_to_its_running_node_three_times() {
         .unwrap();
     cluster.wait_finding("STORE_FAILED", "", false).unwrap();
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+}
+
+/// The failed reads counted as lost data, and `accept-loss` then zeroed pages that the disk still had.
+#[test]
+fn a_disk_that_is_disconnected_during_reads_has_lost_no_data() {
+    let cluster = start(&[&|cluster| over_file(cluster, "disk.img")]);
+    cluster.create_volume("single", "96MiB", 1).unwrap();
+    let content = cluster.fill(0, "single", 96 << 20, 1).unwrap();
+    cluster.connect(0, "single").unwrap().flush().unwrap();
+    cluster.wait_destaged().unwrap();
+    cluster.device(VICTIM).set_connected(false).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.content(0, "single", content.len()).is_ok());
+        wait_store_failed_reported(&cluster);
+        let health = cluster.cli(&["health"]).unwrap().stdout;
+        assert!(!health.contains("DATA_LOST") && !health.contains("CHECKSUM_ERRORS"), "{health}");
+        cluster.device(VICTIM).set_connected(true).unwrap();
+        cluster.kill_data(VICTIM).unwrap();
+    });
+    assert!(cluster.content(0, "single", content.len()).unwrap() == content);
 }
 
 mod timed {

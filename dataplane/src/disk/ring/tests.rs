@@ -241,6 +241,11 @@ fn a_read_past_the_end_of_a_shrunk_device_fails(driver: Driver) {
     let buffer = pool.alloc(4 * PAGE_SIZE).unwrap();
     let completion = run(&mut ring, 0, DiskAction::Read { id: 9, device: CAPACITY, offset: 0, buffer });
     assert_eq!(completion.result.unwrap_err(), DiskError { errno: libc::EIO });
+
+    std::fs::File::create(bench.devices[0].file().path()).unwrap();
+    let buffer = pool.alloc(4 * PAGE_SIZE).unwrap();
+    let completion = run(&mut ring, 0, DiskAction::Read { id: 10, device: CAPACITY, offset: 8192, buffer });
+    assert_eq!(completion.result.unwrap_err(), DiskError::DISCONNECTED);
 }
 
 fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {

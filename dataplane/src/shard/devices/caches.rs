@@ -35,6 +35,8 @@ pub(super) struct Cache {
     /// It was formatted with a key, and never gets plain data.
     pub is_encrypted: bool,
     pub read_cache: Extent,
+    /// It is open, and could not be read at the last look.
+    pub is_disconnected: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -60,6 +62,7 @@ impl Cache {
             is_single: false,
             is_encrypted: false,
             read_cache: Extent::default(),
+            is_disconnected: false,
         }
     }
 
@@ -97,6 +100,7 @@ impl Cache {
             is_single,
             is_encrypted: !is_single && superblock.wrapped_key.is_some(),
             read_cache,
+            is_disconnected: false,
         }))
     }
 
@@ -137,7 +141,11 @@ impl Cache {
             free_journals: (self.slots.len() - journals) as u32,
             read_cache_bytes: self.read_cache.bytes,
             encrypted: self.is_encrypted,
-            problem: self.file.as_ref().err().cloned().unwrap_or_default(),
+            problem: match &self.file {
+                Err(problem) => problem.clone(),
+                Ok(_) if self.is_disconnected => format!("{} is disconnected or dead", self.path().display()),
+                Ok(_) => String::new(),
+            },
         }
     }
 }

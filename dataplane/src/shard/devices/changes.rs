@@ -408,6 +408,7 @@ impl DeviceManager {
         cache
             .file
             .iter()
+            .filter(|_| !cache.is_disconnected)
             .try_for_each(|file| erase(&**file, self.set.pool))
             .map_err(|source| BootError::Format { path, source })
     }

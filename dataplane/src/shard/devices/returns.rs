@@ -85,7 +85,7 @@ impl Returns {
         if self.failed.is_empty()
             && missing.is_empty()
             && manager.set.unused.is_empty()
-            && manager.set.caches.iter().all(|cache| cache.file.is_ok())
+            && manager.set.caches.iter().all(|cache| cache.file.is_ok() && !cache.is_disconnected)
         {
             return None;
         }
@@ -185,11 +185,15 @@ impl Returns {
 
     /// A cache device stays open until it is back, because idle stores may still have their journals on it.
     fn maybe_restore_cache(&mut self, manager: &mut DeviceManager, index: usize) {
+        let cache = &mut manager.set.caches[index];
+        let is_disconnected = cache.file.as_ref().is_ok_and(|file| self.is_disconnected(file));
+        if std::mem::replace(&mut cache.is_disconnected, is_disconnected) != is_disconnected {
+            self.refused.clear();
+            manager.publish();
+        }
         let cache = &manager.set.caches[index];
         let Some(id) = manager.set.identities.at(cache.path()).and_then(|known| known.id) else { return };
-        if cache.file.as_ref().is_ok_and(|file| !self.is_disconnected(file))
-            || !self.is_back(manager, cache.path(), id)
-        {
+        if cache.file.is_ok() && !is_disconnected || !self.is_back(manager, cache.path(), id) {
             return;
         }
         match manager.restore_cache(index, id) {
@@ -237,7 +241,11 @@ impl Returns {
 }
 
 fn lacks_journal<T>(path: &Path) -> Result<T, BootError> {
-    refused(path, Code::StoreMissing, "cannot be opened: the cache device with its journal is missing")
+    refused(
+        path,
+        Code::StoreMissing,
+        "cannot be opened: the cache device with its journal is missing; connect that one, which CACHE_UNUSED names",
+    )
 }
 
 impl DeviceManager {

@@ -31,7 +31,9 @@ pub fn list(nodes: &[NodeStatus]) -> String {
                 if_known(Amount(store.used_bytes).to_string()),
                 if_known(Amount(store.saved_bytes).to_string()),
                 if store.id == 0 { "?" } else { yes_or_no(store.encrypted) }.into(),
-                if_known(if store.cache_device.is_empty() {
+                if_known(if store.id == 0 {
+                    "?".into()
+                } else if store.cache_device.is_empty() {
                     "own".into()
                 } else {
                     store.cache_device.clone()
