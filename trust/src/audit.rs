@@ -231,6 +231,10 @@ pub fn describe(message: &dyn Debug) -> String {
     let fields = text.0.lines().skip(1).filter_map(|line| {
         let line = line.trim().trim_end_matches(',');
         let line = match line.ends_with(['(', '{', '[']) {
+            // The variant of a `oneof` tells an addition from a removal.
+            true if line.ends_with('(') && !line.contains(':') && line != "Some(" => {
+                line.trim_end_matches('(')
+            }
             true => line.split_inclusive(':').next().filter(|name| name.ends_with(':'))?,
             false => line,
         };
@@ -251,6 +255,12 @@ mod tests {
         let change = Some(proto::LimitsChange { iops_max: Some(0), ..Default::default() });
         let request = proto::LimitVolumeRequest { name: "a: 0,\nb".into(), change };
         assert_eq!(describe(&request), r#"name: "a: 0,\nb" change: iops_max: 0"#);
+        let remove = proto::RemoveDevice { path: "/a".into(), dry_run: false };
+        let change = Some(proto::change_device_request::Change::Remove(remove));
+        assert_eq!(
+            describe(&proto::ChangeDeviceRequest { node: String::new(), change }),
+            r#"change: Remove path: "/a""#
+        );
         let join = proto::JoinRequest { name: "n".into(), secret: "hidden".into(), ..Default::default() };
         assert_eq!(describe(&join), r#"name: "n""#);
     }
