@@ -103,6 +103,24 @@ impl Browser {
         self.post("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
     }
 
+    /// Fails if axe-core finds a serious barrier. A finding must last, because the page replaces its elements during a check.
+    pub fn check_accessibility(&self) -> Result<()> {
+        if self.value("typeof axe")? == "undefined" {
+            let file = concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../target/page-linters/node_modules/axe-core/axe.min.js"
+            );
+            self.post("/execute/sync", &json!({ "script": fs::read_to_string(file)?, "args": [] }))?;
+        }
+        let serious = "axe.run({ resultTypes: ['violations'] }).then((found) => found.violations
+            .filter((one) => ['serious', 'critical'].includes(one.impact))
+            .map((one) => `${one.id}: ${one.nodes[0].html}`))";
+        until("a page without barriers", DEADLINE, || {
+            let found = self.value(serious)?;
+            Ok(if found == json!([]) { Look::Done(()) } else { Look::NotYet(found.to_string()) })
+        })
+    }
+
     /// The visible text of the first element with this CSS selector.
     pub fn text(&self, selector: &str) -> Result<String> {
         let text = self.value(&format!("document.querySelector({})?.innerText ?? ''", json!(selector)))?;

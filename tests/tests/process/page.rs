@@ -40,12 +40,13 @@ fn link(cluster: &Cluster, user: &str) -> [String; 2] {
     [&page["links"][0], &page["ticket"]].map(|text| text.as_str().unwrap().to_owned())
 }
 
-/// Saves the view at the widths of a desktop and a phone. Nothing may be wider than the screen.
+/// Saves the view at the widths of a desktop and a phone. Nothing may be wider than the screen, or inaccessible.
 fn photograph(browser: &Browser, cluster: &Cluster, name: &str) {
     for (width, height, scheme) in [(390, 1500, "dark"), (1280, 900, "light")] {
         browser.resize(width, height).and_then(|()| browser.prefer(scheme)).unwrap();
         let excess = browser.value("document.documentElement.scrollWidth - innerWidth").unwrap();
         assert!(excess.as_i64().unwrap() <= 0, "{name} is {excess} pixels wider than {width}");
+        browser.check_accessibility().unwrap();
         let file = cluster.directory().join(format!("{name}-{width}.png")).display().to_string();
         fs::write(format!("{file}.64"), browser.screenshot().unwrap()).unwrap();
         run("sh", ["-c", r#"base64 --decode "$0.64" >"$0" && rm "$0.64""#, &file]).unwrap();

@@ -200,19 +200,10 @@ function forecast({ nodes }, history) {
   ];
 }
 
-/**
- * A policy that names media which the cluster lacks uses the other devices.
- * @param {Status} status
- */
-function room({ usable, nodes }) {
-  const media = new Set(nodes.flatMap((node) => node.stores.map((store) => (store.media === 'hdd' ? 'hdd' : 'ssd'))));
-  const offers = usable.map(({ layout, free_bytes }) => {
-    const actual = layout.replace(/\b(ssd|hdd)( or other devices)?/, (named, kind) =>
-      media.has(kind) ? named : 'any devices',
-    );
-    return `${bytes(free_bytes)} as ${actual}`;
-  });
-  return offers.length > 0 && note(`Room for ${[...new Set(offers)].join(', or ')}`);
+/** @param {Status} status */
+function room({ usable }) {
+  const offers = usable.map(({ layout, free_bytes }) => `${bytes(free_bytes)} as ${layout}`);
+  return offers.length > 0 && note(`Room for ${offers.join(', or ')}`);
 }
 
 /** @type {(status: Status, history?: Past, users?: Space) => HTMLElement} */
