@@ -107,7 +107,7 @@ impl Rounds<'_> {
     }
 
     async fn count(&self) {
-        let mut counted = Instant::now();
+        let (mut counted, mut store_count) = (Instant::now(), 0);
         loop {
             let state = self.context.handle.state();
             let limited =
@@ -116,7 +116,10 @@ impl Rounds<'_> {
                 counted.elapsed() >= if quota.is_full { COUNT_INTERVAL_FULL } else { COUNT_INTERVAL }
                     || self.budgets().get(&quota.prefix).is_none_or(|budget| budget.needs_count(quota))
             };
-            if limited.iter().any(is_due) {
+            // A new file system takes space that no gateway reports.
+            let has_new_store = std::mem::replace(&mut store_count, state.catalog().stores.len())
+                < state.catalog().stores.len();
+            if limited.iter().any(|quota| has_new_store || is_due(quota)) {
                 let count = Count::take(self.context, &state).await;
                 counted = Instant::now();
                 for quota in limited {

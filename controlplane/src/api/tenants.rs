@@ -66,10 +66,11 @@ impl<'a> Tenant<'a> {
             .any(|noun| object.strip_prefix(noun).is_some_and(|name| self.owns(name)))
     }
 
-    fn sees_store(&self, store: &ObjectStoreStatus) -> bool {
-        let mut buckets = self.state.catalog().buckets_in(store.id());
-        self.owns(&store.name)
-            || store.kind() == StoreKind::Objects && buckets.any(|bucket| self.owns(&bucket.name))
+    /// Also leaves the buckets of others out of its count.
+    fn sees_store(&self, store: &mut ObjectStoreStatus) -> bool {
+        let own = self.state.catalog().buckets_in(store.id()).filter(|bucket| self.owns(&bucket.name));
+        store.bucket_count = own.count() as u32;
+        self.owns(&store.name) || store.kind() == StoreKind::Objects && store.bucket_count > 0
     }
 
     fn has_key(&self, key: &proto::AccessKey) -> bool {
@@ -213,8 +214,8 @@ replies! {
     ClusterStatusReply => |r, tenant| {
         r.findings.clear();
         r.volume_count = tenant.state.map().volumes.values().filter(|one| tenant.owns(&one.name) && !one.name.contains('@')).count() as u32;
-        r.object_stores.retain(|store| tenant.sees_store(store));
-        r.file_systems.retain(|store| tenant.sees_store(store));
+        r.object_stores.retain_mut(|store| tenant.sees_store(store));
+        r.file_systems.retain_mut(|store| tenant.sees_store(store));
         r.security.iter_mut().for_each(|security| security.networks.clear());
     };
     ClusterMap => |r, tenant| {
@@ -229,7 +230,7 @@ replies! {
     ListPoliciesReply => |r, _| r.policies.iter_mut().for_each(|policy| policy.volumes = 0);
     ListTasksReply => |r, tenant| r.tasks.retain(|task| tenant.owns_object(&task.object));
     ListBucketsReply => |r, tenant| r.buckets.retain(|one| one.bucket.as_ref().is_some_and(|bucket| tenant.owns(&bucket.name)));
-    ListObjectStoresReply => |r, tenant| r.stores.retain(|store| tenant.sees_store(store));
+    ListObjectStoresReply => |r, tenant| r.stores.retain_mut(|store| tenant.sees_store(store));
     ListFileSnapshotsReply => |r, tenant| r.snapshots.retain(|snapshot| tenant.owns(&snapshot.name));
     NvmeHostStatus => |r, tenant| {
         r.exports.retain(|export| tenant.owns(&export.volume));

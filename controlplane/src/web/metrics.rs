@@ -221,6 +221,7 @@ fn tenant_quotas(all: &mut Families, quotas: &[proto::TenantQuotaStatus]) {
         for (name, help, value) in [
             ("quota_used_bytes", "The data under a prefix, of one replica", quota.used_bytes),
             ("quota_used_max_bytes", "The limit of the used bytes", quota.used_bytes_max),
+            ("quota_full", "Whether its writes are refused", Some(u64::from(quota.is_full))),
             ("quota_provisioned_bytes", "The sizes of its volumes", Some(quota.provisioned_bytes)),
             ("quota_provisioned_max_bytes", "The limit of these sizes", quota.provisioned_bytes_max),
             ("quota_names", "Its volumes, snapshots, buckets and file systems", Some(quota.names)),

@@ -87,11 +87,15 @@ impl Account {
     /// `Writer` counts a put, before it hands its extents over.
     pub async fn admit(&self, call: Body) -> Result<()> {
         match call {
-            Body::Share(_)
-            | Body::BeginUpload(_)
-            | Body::MakeName(_)
-            | Body::MakeUnnamed(_)
-            | Body::Link(_) => self.check_room(0)?,
+            // A copy shares its data, but counts in full.
+            Body::Share(copy) => {
+                let growth_bytes = copy.value.map_or(0, |value| value.size_bytes);
+                self.wait(Cost { growth_bytes, ..Cost::default() }).await;
+                self.check_room(growth_bytes)?;
+            }
+            Body::BeginUpload(_) | Body::MakeName(_) | Body::MakeUnnamed(_) | Body::Link(_) => {
+                self.check_room(0)?
+            }
             Body::SetAttribute(set) if set.value.is_some() => self.check_room(0)?,
             Body::Delete(_) | Body::LookUp(_) | Body::List(_) | Body::SetTags(_) | Body::Amend(_) => {}
             Body::CompleteUpload(_) | Body::AbortUpload(_) | Body::ListParts(_) | Body::Configure(_) => {}

@@ -87,6 +87,11 @@ fn a_tenant_that_writes_in_three_ways_stops_at_its_quota_and_can_read_and_delete
     // The refused upload has counted too, so the tenant may be just below its quota again.
     cluster.run("quota set web- --used 100MiB --yes")?;
     cluster.wait_finding("QUOTA_FULL", "web-", true)?;
+    cluster.cli(&["fs", "create", "web-more"])?.refused_with(&[Code::TenantFull], &["web-"])?;
+    wait_for("df to show the quota", || {
+        ensure!(rustix::fs::statvfs(mount.path(""))?.f_bavail == 0);
+        Ok(())
+    })?;
     ensure!(s3(&cluster, 2, &key, &format!("web-photos/[0-{}]", of_bucket.0), &["-X", "DELETE"])?.is_empty());
     fs::remove_file(mount.path("file"))?;
     drop((mount, volume));
@@ -150,4 +155,29 @@ fn sizes_names_and_operations_are_limited_and_a_tenant_sees_only_its_quota() -> 
     wait_for("both contents", || {
         used_bytes(&cluster).and_then(|used| if used == 2 * MIB { Ok(()) } else { bail!("{used} bytes") })
     })
+}
+
+/// Copies share their data and take no time, so 915 MiB of 200 were used before the next count.
+#[test]
+fn copies_of_an_object_stop_at_the_quota() -> Result<()> {
+    let cluster =
+        Cluster::start_with(1, NodeOptions { file_size: "768MiB".into(), ..NodeOptions::one_shard() })?;
+    cluster
+        .run("policy set default --replica-count 1")
+        .and_then(|_| cluster.run("bucket create web-photos"))?;
+    let (key, local) = (cluster.cli_json(&["key", "create", "web-key"])?, cluster.directory().join("object"));
+    fs::write(&local, vec![1; 24 << 20])?;
+    cluster.run(&format!("object put web-photos/first {}", local.display()))?;
+    cluster.run("quota set web- --used 64MiB")?;
+    wait_for("S3", || s3(&cluster, 0, &key, "web-photos/none", &[]))?;
+    let answers = s3(
+        &cluster,
+        0,
+        &key,
+        "web-photos/[1-30]",
+        &["-X", "PUT", "-H", "x-amz-copy-source: web-photos/first"],
+    )?;
+    let copies = answers.matches("</CopyObjectResult>").count();
+    ensure!(copies > 0 && 24 * (copies + 1) <= 64 + 256 && answers.contains("QuotaExceeded"), "{answers}");
+    Ok(())
 }

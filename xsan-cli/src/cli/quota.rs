@@ -123,9 +123,10 @@ async fn set(client: &ControlClient, options: SetOptions, as_json: bool) -> Resu
         }
         Some(_) => view.is_full.then_some("has used this quota up already, so all its writes will fail"),
     };
+    doubt.into_iter().for_each(|doubt| note(format_args!("{prefix} {doubt}")));
     match doubt {
         _ if dry_run => note("nothing was changed: dry run"),
-        Some(doubt) if !confirm(&format!("{prefix} {doubt}. Set it?"))? => return Err(Failure::NotConfirmed),
+        Some(_) if !confirm("Set it?")? => return Err(Failure::NotConfirmed),
         _ => view = send(false).await?,
     }
     Ok(if as_json { json(view) } else { list(&[view]) })

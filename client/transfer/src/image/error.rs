@@ -71,7 +71,9 @@ pub enum ImageError {
     File { file: String, source: io::Error },
     #[error("volume {volume} exists already, and the options for a new volume do not change it")]
     VolumeExists { volume: String },
-    #[error("volume {volume}: the cluster has no space for the data of the image")]
+    #[error(
+        "volume {volume}: no space is left for the data of the image, in the cluster or in a quota of xsan-cli quota list"
+    )]
     ClusterFull { volume: String },
     #[error("volume {volume} has data")]
     VolumeHasData { volume: String },

@@ -295,6 +295,8 @@ pub enum StateError {
     QuotaNotFound { prefix: String },
     #[error("the quota of {prefix} allows {max} {what}, and this would make {needed}")]
     QuotaExceeded { prefix: String, what: &'static str, needed: u64, max: u64 },
+    #[error("the space of the quota of {prefix} is used up, and a new file system needs some")]
+    QuotaFull { prefix: String },
     #[error("mirror {name}: {problem}")]
     MirrorRefused { name: String, problem: String },
     #[error("mirror {name} is taking or copying a point, or has just changed its term")]
@@ -381,7 +383,7 @@ impl StateError {
             Self::MirrorBusy { .. } => Code::Busy,
             Self::Standby { .. } => Code::Standby,
             Self::Mirrored { .. } => Code::Mirrored,
-            Self::QuotaExceeded { .. } => Code::TenantFull,
+            Self::QuotaExceeded { .. } | Self::QuotaFull { .. } => Code::TenantFull,
             Self::NotSecure => Code::ClusterOpen,
             Self::Securing | Self::AuthorityChanged => Code::SecuringUnfinished,
             Self::NotInvited { .. } => Code::TokenInvalid,
@@ -464,7 +466,9 @@ impl StateError {
             | Self::CatalogInvalid { what, name, .. }
             | Self::CatalogExists { what, name } => format!("{what} {name}"),
             Self::NotInvited { name } => format!("node {name}"),
-            Self::QuotaNotFound { prefix } | Self::QuotaExceeded { prefix, .. } => format!("quota {prefix}"),
+            Self::QuotaNotFound { prefix }
+            | Self::QuotaExceeded { prefix, .. }
+            | Self::QuotaFull { prefix } => format!("quota {prefix}"),
             Self::PeerNotFound { name } => format!("peer {name}"),
             Self::MirrorNotFound { name } | Self::MirrorRefused { name, .. } | Self::MirrorBusy { name } => {
                 format!("mirror {name}")

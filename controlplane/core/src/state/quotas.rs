@@ -131,6 +131,13 @@ impl ClusterState {
             .iter()
             .filter(|quota| names.iter().any(|name| name.starts_with(&quota.prefix)))
         {
+            // The database of a file system takes space without a write of a client.
+            let file_systems = |state: &Self| {
+                state.file_systems_under(&quota.prefix).filter(|store| !store.is_snapshot()).count()
+            };
+            if quota.is_full && file_systems(self) > file_systems(before) {
+                return Err(StateError::QuotaFull { prefix: quota.prefix.clone() });
+            }
             let (old, new) = (before.provisions(&quota.prefix), self.provisions(&quota.prefix));
             for (what, old, needed, max) in [
                 ("provisioned bytes", old.bytes, new.bytes, quota.provisioned_bytes_max),
