@@ -30,9 +30,14 @@ impl Figure {
         for (name, figures) in names.into_iter().zip(subjects) {
             print!("{name:<28}");
             for (Self { min, median, max }, first) in figures.iter().zip(&subjects[0]) {
+                let ratio = if first.median == 0.0 {
+                    String::new()
+                } else {
+                    format!("{:.3} ×", median / first.median)
+                };
                 let digits = if *median < 100.0 { 2 } else { 0 };
                 let range = format!("({min:.digits$} to {max:.digits$})");
-                print!("{median:>9.digits$} {range:<18}{:>6.3} ×", median / first.median);
+                print!("{median:>9.digits$} {range:<18}{ratio:>8}");
             }
             println!();
         }
