@@ -128,6 +128,33 @@ fn a_disk_that_is_disconnected_during_reads_has_lost_no_data() {
     assert!(cluster.content(0, "single", content.len()).unwrap() == content);
 }
 
+/// The cache device was shown as healthy, and `health` advised replacing the intact disk whose journal it held.
+#[test]
+fn a_disconnected_cache_device_is_named_and_its_store_returns_with_it() {
+    let cluster = Cluster::start_small(3).unwrap();
+    let (node, [cache, disk]) =
+        (&cluster.node(VICTIM).name, ["cache.img", "disk.img"].map(|name| over_file(&cluster, name)));
+    for (device, role) in [(&cache, "cache"), (&disk, "capacity")] {
+        cluster
+            .run(&format!("device add {node} {} --type ssd --role {role}", device.path().display()))
+            .unwrap();
+    }
+    cluster.create_volume(VOLUME, "64MiB", 3).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    cache.set_connected(false).unwrap();
+    let content = cluster.fill(0, VOLUME, 64 << 20, 1).unwrap();
+    cluster
+        .wait_finding("CACHE_UNUSED", &format!("{} is disconnected", cache.path().display()), true)
+        .unwrap();
+    cluster.wait_finding("STORE_FAILED", "journal", true).unwrap();
+    cache.set_connected(true).unwrap();
+    ["STORE_FAILED", "CACHE_UNUSED"]
+        .into_iter()
+        .for_each(|code| cluster.wait_finding(code, "", false).unwrap());
+    assert!(cluster.content(VICTIM, VOLUME, content.len()).unwrap() == content);
+    cluster.stop().unwrap();
+}
+
 mod timed {
     use super::*;
 
