@@ -57,7 +57,8 @@ pub fn begin_load(guest: &mut Host) {
         --iodepth=8 --fsync=16 --verify=crc32c --verify_backlog=32 --verify_fatal=1 --rate=2m,2m --runtime=10 --time_based \
         --eta=never --output-format=json --output=/run/fio-$SECONDS.json \
         --name=flushes --filename=/mnt/f --size=1m --rw=write --fsync=1 --thinktime=100ms --runtime=10 --time_based";
-    guest.run(&format!("(until [ -e /run/stop ]; do {fio} || exit; done) & load=$!")).unwrap();
+    // Linux sends some commands in fio's own thread, without MSG_NOSIGNAL: see docs/limits.md.
+    guest.run(&format!("(trap '' PIPE; until [ -e /run/stop ]; do {fio} || exit; done) & load=$!")).unwrap();
     wait_for_writes(guest);
 }
 
