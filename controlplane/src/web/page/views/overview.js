@@ -98,8 +98,7 @@ function safety(status) {
     ['Nodes up', `${status.nodes.filter((node) => node.state === 'up').length} of ${status.nodes.length}`],
     ['Complete groups', `${rate(status.groups.healthy)} of ${rate(status.groups.total)}`],
     ['Volumes', rate(status.volume_count)],
-    // A store counts the buckets of all tenants.
-    !isTenant() && ['Buckets', rate(status.object_stores.reduce((sum, store) => sum + store.bucket_count, 0))],
+    ['Buckets', rate(status.object_stores.reduce((sum, store) => sum + store.bucket_count, 0))],
     ['File systems', rate(status.file_systems.length)],
   ]);
   return section(
