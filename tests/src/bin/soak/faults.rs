@@ -418,10 +418,16 @@ impl<'a> Faults<'a> {
             Stamp::parse(bytes)
                 .is_some_and(|stamp| stamp.seed == seed && changed_blocks.contains(&stamp.page))
         };
-        // A node without primary groups would not read any of the pages.
-        cluster.wait_status("the node to lead groups", PRIMARIES_DEADLINE, |status| {
-            let led = node(status, cluster, victim).map_or(0, |node| node.primary_groups);
-            led * 6 >= status.groups.unwrap_or_default().total
+        // Only a primary is sure to read its pages. After a cut, the node may lead groups of other pools only.
+        until("the node to lead one of the blocks", PRIMARIES_DEADLINE, || {
+            let name = &cluster.node(victim).name;
+            for block in blocks.clone() {
+                let replicas = cluster.control().locate(SCRATCH_VOLUME, block)?.replicas;
+                if replicas.iter().any(|one| one.role == "primary" && one.node_name == *name) {
+                    return Ok(Look::Done(()));
+                }
+            }
+            Ok(Look::NotYet("it leads none".to_owned()))
         })?;
         let before = repaired_pages(cluster, victim)?;
         // The number of pages varies from run to run, so this must not use the shared generator.
