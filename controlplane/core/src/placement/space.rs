@@ -23,7 +23,7 @@
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
 //!   Exceptions: its group has too few members for I/O, or lacks a replica of which the store has most.
 //! - Two replicas of a group are never planned in one failure domain.
-//! - A leaving store gets no replica, and neither does a plain store from an encrypted pool.
+//! - A leaving store gets no replica, except a missing one of which it has most. A plain store gets none from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
 //! - No store gets more than `STORE_GROUPS_MAX` groups, or `STORE_HOME_GROUPS_MAX` with a home.
 //! - Nothing moves for balance while a replica is missing that a store has room for.
@@ -447,7 +447,10 @@ fn replace_missing(layout: &mut Layout<'_>) -> Shortage {
 /// A store that already has most of the group is preferred, then one on the wanted kind of device,
 /// then one at its home, then the one that will be the least full.
 fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
-    let is_free = |store: &usize| layout.is_free(group, *store, None) && layout.may_hold(group, *store);
+    let is_free = |store: &usize| {
+        layout.is_free(group, *store, None)
+            && (layout.may_hold(group, *store) || layout.takes_back(group, *store))
+    };
     let free: Vec<usize> = (0..layout.stores.len()).filter(is_free).collect();
     let with =
         |access: Access| free.iter().copied().filter(move |store| layout.stores[*store].access == access);
@@ -461,7 +464,8 @@ fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
         ((!has_most, !suits, layout.stores[store].access, !is_home, fill(store)), store)
     };
     let best = able().map(rank).fold(None, |best, one| {
-        if best.is_none_or(|best| one < best) && layout.takes(group, one.1) { Some(one) } else { best }
+        let takes = || layout.takes(group, one.1) || layout.takes_back(group, one.1);
+        if best.is_none_or(|best| one < best) && takes() { Some(one) } else { best }
     });
     let best = best.map(|(_, store)| store);
     // The missing replica may exist on a node that is down. It is not rebuilt until that node is marked out.

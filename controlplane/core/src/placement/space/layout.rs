@@ -361,6 +361,22 @@ impl<'a> Layout<'a> {
 
     /// Whether `store` has room for a new replica of the group, and may hold it.
     pub fn takes(&self, group: &Group, store: usize) -> bool {
+        self.may_hold(group, store) && self.fits(group, store)
+    }
+
+    /// Whether a leaving `store` has most of a missing replica, as after a restart of its node, and room for the rest.
+    ///
+    /// The replica then leaves in its turn. Otherwise all groups of the store would lack one until they are copied.
+    pub fn takes_back(&self, group: &Group, store: usize) -> bool {
+        self.stores[store].is_leaving
+            && (self.stores[store].is_encrypted || !group.is_encrypted)
+            && group.acting < group.replica_count
+            && self.held(group, store) > 0
+            && self.has_most(group, store)
+            && self.fits(group, store)
+    }
+
+    fn fits(&self, group: &Group, store: usize) -> bool {
         let missing = self.missing(group, store);
         let percent = match self.urgency(group, store) {
             Urgency::New => self.fill_limit_percent,
@@ -370,7 +386,7 @@ impl<'a> Layout<'a> {
         let has_space =
             !self.refuses(group, store) && (missing == 0 || self.has_room(store, missing, percent));
         let has_row = self.stores[store].has_row(group.home.is_some());
-        self.may_hold(group, store) && has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
+        has_row && (has_space || Mutation::TargetSpaceIgnored.is_on())
     }
 
     /// Whether `store` is on the group's home, and on a device that the group should use.

@@ -1,8 +1,10 @@
 //! Planning by free space: nodes die, return and join while their stores are nearly full.
 
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::StoreId;
 
 use super::*;
+use crate::placement::balance::MOVES_MAX;
 use crate::state::Departure;
 
 mod fleet;
@@ -201,6 +203,25 @@ fn a_new_leader_waits_for_the_report_of_a_node_that_is_back() {
     fleet.silent.clear();
     fleet.pass(SOON);
     assert_eq!((fleet.degraded(), fleet.copied_bytes()), (0, before), "the returned node lacked nothing");
+}
+
+/// Regression: after a restart of the leader's node, all groups of its leaving store lacked a replica at once.
+#[test]
+fn a_leaving_store_takes_its_replicas_back_from_a_new_leader_and_is_then_drained() {
+    let mut fleet = Fleet::new(FeatureLevel::GUARDS, 3, 3);
+    fleet.fill(50);
+    fleet.pass(SOON);
+    fleet.stop(NodeId(1));
+    fleet.pass(Duration::from_secs(5));
+    fleet.new_leader();
+    fleet.leaving.insert(StoreId(10));
+    fleet.add_store(NodeId(1), CAPACITY);
+    fleet.copy_bytes = MIB / 64;
+    fleet.pass(Duration::from_secs(10));
+    assert!(fleet.degraded() <= MOVES_MAX, "{}", fleet.degraded());
+    fleet.copy_bytes = MIB;
+    fleet.pass(2 * MINUTE);
+    assert_eq!((fleet.degraded(), fleet.fills()[&(NodeId(1), StoreId(10))]), (0, 0));
 }
 
 /// The size of a group is unknown while all its members are down, so no new replica is sure to fit.

@@ -59,6 +59,8 @@ pub struct Fleet {
     pub silent: BTreeSet<NodeId>,
     /// Nodes that are far slower than their peers.
     pub slow: BTreeSet<NodeId>,
+    /// Stores that leave from the next start of their nodes on.
+    pub leaving: BTreeSet<StoreId>,
     /// The lowest number of acting members that any group has had.
     pub acting_min: usize,
     next_incarnation: u64,
@@ -94,6 +96,7 @@ impl Fleet {
             waiting: BTreeSet::new(),
             silent: BTreeSet::new(),
             slow: BTreeSet::new(),
+            leaving: BTreeSet::new(),
             acting_min: usize::MAX,
             next_incarnation: 0,
         };
@@ -165,6 +168,7 @@ impl Fleet {
             id: *id,
             device: format!("/dev/{}", id.0 % 10),
             capacity_bytes: *capacity,
+            leaving: self.leaving.contains(id),
             media: if self.hard_disks.contains(&node) { "hdd" } else { "ssd" }.to_owned(),
             ..process.stores[0].clone()
         };
