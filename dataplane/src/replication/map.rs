@@ -181,6 +181,20 @@ impl Replication {
         }
     }
 
+    /// Whether a working store has a copy of a group that lacks replicas, and has no acting one on this node.
+    ///
+    /// The map does not name the replicas of a node that has just restarted.
+    pub fn has_needed_copy(&self, map: &ClusterMap, store: StoreId) -> bool {
+        let node = self.shared.node;
+        let is_needed = |id| {
+            Worth::of(map, id, node, store, false) != Worth::Surplus
+                && map.groups.get(&id).is_some_and(|group| group.acting().all(|member| member.node != node))
+        };
+        let placed = self.groups.values().map(|group| (group.replica().store, group.replica().group));
+        let mut copies = self.recovered.keys().chain(self.leftovers.keys()).copied().chain(placed);
+        !self.shared.has_failed(store) && copies.any(|(of, id)| of == store && is_needed(id))
+    }
+
     /// Finds the replicas that the map does not need here.
     fn find_leftovers(&mut self, map: &ClusterMap, now_ns: u64) {
         let Shared { node, incarnation, .. } = self.shared;

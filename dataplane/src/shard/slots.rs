@@ -129,7 +129,7 @@ impl Shard {
         self.driver.store_mut(store).set_read_cache(extent);
     }
 
-    /// Whether the map names the store as leaving, and no group has a replica on it.
+    /// Whether the map names the store as leaving, and no group has or needs a replica on it.
     fn is_drained(&self, store: StoreId) -> bool {
         let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
         own.is_some_and(|data| data.stores.iter().any(|own| own.id == store && own.leaving))
@@ -137,6 +137,7 @@ impl Shard {
                 group.replicas().any(|member| member.store == store)
                     || group.keepers.iter().any(|keeper| keeper.store == store)
             })
+            && !self.driver.replication.has_needed_copy(&self.map, store)
     }
 
     /// Closes the store on a device. Returns whether it worked until now, or `None` if it still has replicas.
