@@ -6,25 +6,28 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::Instant;
 use xsan_control_core::state::command::milliseconds;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
-use xsan_protocol::ids::{Lineage, VolumeId};
-use xsan_protocol::map::{Move, MoveStage, Node, Store};
+use xsan_protocol::ids::{Lineage, StoreId, VolumeId};
+use xsan_protocol::map::{Group, Move, MoveStage, Node, Pool, Store};
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
 
-use super::Context;
 use super::keepers::count_groups;
 use super::moves::moving_to;
 use super::survey::Survey;
 use super::usage::Usage;
+use super::{Context, fan_out};
 
 /// How often the leader measures the progress.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// A move or a truncation without progress for this long is stalled. A failover takes much less.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// In the progress of a drain, each group counts like this much data, because an empty one takes time too.
+const GROUP_BYTES: u64 = 64 << 10;
 
 /// The progress of the cluster's own work, by task id. Empty unless this node leads.
 #[derive(Clone, Default)]
@@ -54,6 +57,14 @@ pub fn draining(state: &ClusterState) -> impl Iterator<Item = (&Node, &Store)> {
         .values()
         .flat_map(|node| node.data.iter().flat_map(|data| &data.stores).map(move |store| (node, store)));
     stores.filter(|(_, store)| store.leaving)
+}
+
+/// Asks the nodes that have leaving stores for their used space. The map drops the replicas of a node that is down.
+async fn used_bytes(context: &Context, state: &ClusterState) -> BTreeMap<StoreId, u64> {
+    let nodes = BTreeMap::from_iter(draining(state).map(|(node, _)| (node.id, node)));
+    let answers = join_all(nodes.into_values().map(|node| fan_out::status(context, node))).await;
+    let stores = answers.into_iter().filter_map(|answer| answer?.data).flat_map(|data| data.stores);
+    stores.filter(|store| !store.failed).map(|store| (StoreId(store.id), store.used_bytes)).collect()
 }
 
 /// The ids of stores are random, so half of one is enough to tell the leaving ones apart.
@@ -89,11 +100,11 @@ impl Progress {
             let is_truncating = state.map().volumes.values().any(|volume| volume.erasing_since.is_some());
             let has_data_work = is_truncating || !state.map().moves.is_empty();
             let usage = if has_data_work { Usage::count(&context).await } else { Usage::default() };
-            context.progress.measure(&state, &usage);
+            context.progress.measure(&state, &usage, &used_bytes(&context, &state).await);
         }
     }
 
-    fn measure(&self, state: &ClusterState, usage: &Usage) {
+    fn measure(&self, state: &ClusterState, usage: &Usage, used_bytes: &BTreeMap<StoreId, u64>) {
         let (map, mut all) = (state.map(), self.lock());
         let mut before = std::mem::take(&mut *all);
         // `done`: `None` if only the decrease of `left` shows it. Without `left`, the work stands still.
@@ -118,23 +129,20 @@ impl Progress {
             add(TaskKind::Erase.id(volume.id.0), since.0, behind, None);
         }
         for node in map.nodes.keys().filter(|node| state.departure(**node) != Departure::Stays) {
-            let replicas = map.groups.values().filter(|group| group.member(*node).is_some()).count();
+            // The map drops the replicas of a node that is down, long before they are rebuilt.
+            let is_left = |(pool, group): &(&Pool, &Group)| {
+                group.member(*node).is_some() || group.acting().count() < pool.replica_count.into()
+            };
+            let replicas = state.groups().filter(is_left).count();
             let kept = count_groups(state, |keeper| keeper.node == *node);
             add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64 + u64::from(kept)), None);
         }
         for (_, store) in draining(state) {
-            let replicas = map
-                .groups
-                .values()
-                .flat_map(|group| &group.members)
-                .filter(|member| member.store == store.id);
-            let kept = count_groups(state, |keeper| keeper.store == store.id);
-            add(
-                TaskKind::Drain.id(drain_number(store)),
-                0,
-                Some(replicas.count() as u64 + u64::from(kept)),
-                None,
-            );
+            let members = map.groups.values().flat_map(|group| &group.members);
+            let replicas = members.filter(|member| member.store == store.id).count() as u64;
+            let groups = replicas + u64::from(count_groups(state, |keeper| keeper.store == store.id));
+            let left = used_bytes.get(&store.id).map(|used| used + groups * GROUP_BYTES);
+            add(TaskKind::Drain.id(drain_number(store)), 0, left, None);
         }
         // A group moves the blocks of lower lineages first. So a move that waits for its turn is not stalled.
         let mut latest = BTreeMap::new();
@@ -226,28 +234,57 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
             )
         });
     let drains = draining(state).map(|(node, store)| {
-        let (object, detail) = (
-            format!("device {} of node {}", store.device, node.name),
-            "its replicas go to other devices".to_owned(),
-        );
-        own(
-            TaskKind::Drain,
-            TaskKind::Drain.id(drain_number(store)),
-            (TaskState::Running, false),
-            object,
-            detail,
-        )
+        let object = format!("device {} of node {}", store.device, node.name);
+        let (state, detail) = match survey.serves(node.id) {
+            true => (TaskState::Running, "its replicas go to other devices"),
+            false => (TaskState::Waiting, "its node is down; leave the device in place"),
+        };
+        let id = TaskKind::Drain.id(drain_number(store));
+        let status = own(TaskKind::Drain, id, (state, false), object, detail.to_owned());
+        // The leader has not measured a drain that has just begun.
+        let is_new = survey.answers.contains_key(&survey.leader);
+        TaskStatus { percent: status.percent.or(is_new.then_some(0)), ..status }
     });
     of_command.chain(moves).chain(truncations).chain(removals).chain(drains).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use xsan_control_core::state::command::Command;
+    use xsan_control_core::state::command::{Command, DataStarted, GroupChange, LeaveNode};
+    use xsan_protocol::ids::NodeId;
     use xsan_protocol::proto::PolicyChange;
 
     use super::super::sample;
     use super::*;
+
+    #[test]
+    fn the_death_of_a_leaving_node_is_no_progress() {
+        let (mut state, progress) = (sample::state(4, 3), Progress::default());
+        let mut process = state.map().nodes[&NodeId(1)].data.clone().unwrap();
+        process.stores[0].leaving = true;
+        state.apply(&Command::DataStarted(DataStarted {
+            node: 1,
+            process: Some((&process).into()),
+            ..Default::default()
+        }));
+        state.apply(&Command::LeaveNode(LeaveNode { node: 1, departure: Departure::Leaving.to_message() }));
+        progress.measure(&state, &Usage::default(), &[(process.stores[0].id, 1 << 30)].into());
+        let without_it = |group: &Group| {
+            let members =
+                Vec::from_iter(group.members.iter().filter(|member| member.node != NodeId(1)).copied());
+            GroupChange {
+                group: group.id,
+                expected: group.epoch,
+                primary: Some(members[0].node),
+                members,
+                settle: false,
+            }
+        };
+        state.apply(&Command::ReconfigureGroups(state.map().groups.values().map(without_it).collect()));
+        assert!(state.map().groups.values().all(|group| group.member(NodeId(1)).is_none()));
+        progress.measure(&state, &Usage::default(), &BTreeMap::new());
+        assert_eq!(Vec::from_iter(progress.report().iter().map(|work| work.percent)), [0, 0]);
+    }
 
     #[test]
     fn a_move_is_stalled_only_if_the_moves_before_it_are() {
@@ -261,11 +298,11 @@ mod tests {
         }));
         let stalled_after = |still: [bool; 2]| {
             let progress = Progress::default();
-            progress.measure(&state, &Usage::default());
+            progress.measure(&state, &Usage::default(), &BTreeMap::new());
             for (work, _) in progress.lock().values_mut().zip(still).filter(|(_, is_still)| *is_still) {
                 (work.left, work.changed) = (0, work.changed - STALLED_AFTER);
             }
-            progress.measure(&state, &Usage::default());
+            progress.measure(&state, &Usage::default(), &BTreeMap::new());
             Vec::from_iter(progress.report().iter().map(|work| work.still_ms >= milliseconds(STALLED_AFTER)))
         };
         assert_eq!(stalled_after([false, true]), [false, false]);
