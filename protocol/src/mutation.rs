@@ -115,6 +115,7 @@ mutations! {
     PartialMergedComplete: "a merge makes a partial unit hide the layers below it",
     PartialMovedAlone: "a partial unit moves to another pool without the pages below it",
     PathUnconfirmed: "the next path of an NVMe host serves before all primaries refuse the path before",
+    StoreReturnsUnnoticed: "a returned disk is opened while the map still has the members of its last opening",
     MoveUnconfirmed: "a stage of a move begins before all data processes know the stage before",
     MoveUnlocked: "clients write to a block while it is copied to another pool",
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",

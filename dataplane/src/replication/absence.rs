@@ -13,6 +13,7 @@
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::StoreId;
 use xsan_protocol::map::{ClusterMap, Member, Store};
+use xsan_protocol::mutation::Mutation;
 
 use super::Replication;
 
@@ -41,5 +42,6 @@ impl Replication {
     fn has_member_on(&self, map: &ClusterMap, store: StoreId) -> bool {
         let is_own = |member: &Member| member.store == store && member.incarnation == self.shared.incarnation;
         map.groups.values().any(|group| group.replicas().any(is_own))
+            && !Mutation::StoreReturnsUnnoticed.is_on()
     }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use xsan_protocol::mutation::Mutation;
 use xsan_sim::{
-    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, PATH_SEEDS, Plan, Summary, Violation,
+    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
+    Violation,
 };
 
 /// A run of this many seeds must meet every kind of fault.
@@ -225,7 +226,13 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
         let cold = Mutation::CooledUnstable as usize..=Mutation::SwitchedUnstable as usize;
         let lasting = Mutation::LeaseWithoutMaps as usize..=Mutation::LeaderStays as usize;
         let paths = Mutation::PathUnconfirmed as usize..=Mutation::PathUnconfirmed as usize;
-        let families = [(cold, COLD_SEEDS.start), (lasting, LASTING_SEEDS.start), (paths, PATH_SEEDS.start)];
+        let returns = Mutation::StoreReturnsUnnoticed as usize..=Mutation::StoreReturnsUnnoticed as usize;
+        let families = [
+            (cold, COLD_SEEDS.start),
+            (lasting, LASTING_SEEDS.start),
+            (paths, PATH_SEEDS.start),
+            (returns, RETURN_SEEDS.start),
+        ];
         let family = families.into_iter().find(|(bugs, _)| bugs.contains(&(mutation as usize)));
         let first = campaign.first.max(family.map_or(0, |(_, first)| first));
         let outcome = Campaign { first, mutation: Some(mutation), progress: false, ..*campaign }.run();

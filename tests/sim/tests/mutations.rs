@@ -87,6 +87,11 @@ fn finds_a_late_write_of_an_earlier_path() {
 }
 
 #[test]
+fn finds_a_disk_that_returns_to_its_old_members() {
+    assert_found(&[Mutation::StoreReturnsUnnoticed], 7_000_119);
+}
+
+#[test]
 fn finds_bugs_in_cold_data() {
     assert_found(&[Mutation::StubUnanswered], 3_000_000);
     assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
