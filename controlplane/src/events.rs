@@ -153,6 +153,8 @@ pub struct Observer {
     scrubs: Option<ObservedScrubs>,
     /// The name and id of each file system, by its data volume. A rollback changes only the id.
     file_systems: Option<BTreeMap<u32, (String, u64)>>,
+    /// The prefixes of the quotas that are used up.
+    full_quotas: Option<BTreeSet<String>>,
 }
 
 /// The state of all scrubs when they were last compared.
@@ -219,6 +221,20 @@ impl Observer {
             self.look_at_learners(unix_ms, state, health, log);
             self.look_at_scrubs(unix_ms, state, log);
             self.look_at_file_systems(unix_ms, state, log);
+            self.look_at_quotas(unix_ms, state, log);
+        }
+    }
+
+    fn look_at_quotas(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
+        let full = state.catalog().quotas.iter().filter(|quota| quota.is_full);
+        let present = BTreeSet::from_iter(full.map(|quota| quota.prefix.clone()));
+        let Some(earlier) = self.full_quotas.replace(present.clone()) else { return };
+        for prefix in earlier.symmetric_difference(&present) {
+            let (kind, what) = match present.contains(prefix) {
+                true => ("quota-full", "is used up, so its writes fail"),
+                false => ("quota-free", "allows writes again"),
+            };
+            log.add(unix_ms, kind, format!("quota {prefix}"), format!("quota {prefix} {what}"));
         }
     }
 

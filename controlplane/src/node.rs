@@ -595,9 +595,12 @@ fn spawn_tasks(
     tasks.spawn(context.security.clone().end_isolation());
     tasks.spawn(confirm_roster(context.clone()));
     if let Some(command) = settings.smart_command.clone() {
-        tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link)));
+        let own = context.clone();
+        let on_failing = move |disk: &_| crate::observe::devices::record_failing(&own, disk);
+        tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link), on_failing));
     }
     tasks.spawn(Progress::watch(context.clone()));
+    tasks.spawn(crate::observe::returns::record(context.clone()));
     tasks.spawn(History::keep(context.clone()));
     tasks.spawn(schedule::run(context.clone()));
     tasks.spawn(mirrors::run(context.clone()));

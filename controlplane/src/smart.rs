@@ -46,8 +46,8 @@ impl Smart {
         self.lock().values().map(|(_, report)| report.clone()).collect()
     }
 
-    /// Follows the devices of the data process. Never returns.
-    pub async fn watch(self, command: String, link: Arc<Link>) {
+    /// Follows the devices of the data process. `on_failing` gets the first report with a warning. Never returns.
+    pub async fn watch(self, command: String, link: Arc<Link>, on_failing: impl Fn(&DiskReport)) {
         loop {
             sleep(LOOK_INTERVAL).await;
             let Some(status) = link.status() else { continue };
@@ -57,10 +57,15 @@ impl Smart {
             for device in devices {
                 let (time, last) = self.lock().get(&device).cloned().unzip();
                 if time.is_none_or(|time| time.elapsed() >= READ_INTERVAL) {
+                    let was_failing = last.as_ref().is_some_and(|last| !last.warnings.is_empty());
                     let report = ask(&command, &device)
                         .await
                         .unwrap_or_else(|problem| DiskReport { problem, ..last.unwrap_or_default() });
-                    self.lock().insert(device.clone(), (Instant::now(), DiskReport { device, ..report }));
+                    let report = DiskReport { device: device.clone(), ..report };
+                    if !was_failing && !report.warnings.is_empty() {
+                        on_failing(&report);
+                    }
+                    self.lock().insert(device, (Instant::now(), report));
                 }
             }
         }

@@ -163,6 +163,11 @@ impl Tenant {
         self.0.iter().find(lacks).map(|quota| quota.grant.prefix.as_str())
     }
 
+    /// The space that its quotas leave. `None`: they set no limit.
+    pub fn free_bytes(&self) -> Option<u64> {
+        self.0.iter().filter_map(|quota| quota.grant.free_bytes).min()
+    }
+
     /// Begins to count the data of an object that no bucket has yet.
     pub fn begin_upload(&self) -> Upload {
         Upload { meters: self.0.iter().map(|quota| Arc::clone(&quota.meter)).collect(), bytes: 0 }

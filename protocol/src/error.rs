@@ -132,9 +132,9 @@ errors! {
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
     201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device with --force-format PATH at the start of the node, or with that option of xsan-cli device add; all data on the device that the message names is then lost";
-    202 StorageFull         Never   "the pool has no space left for the write" "delete or trim data, or add devices";
+    202 StorageFull         Never   "the pool has no space left for the write" "delete or trim data, or add devices; if xsan-cli quota list shows a full quota for the name, raise that instead";
     203 JournalFull         Backoff "the journal of the store is full, because destage is slower than the writes" "try again; if the error stays, the capacity device is too slow";
-    204 StoreFailed         Refresh "a device of the store has failed, so the store accepts no more writes" "run xsan-cli device remove for the device, and xsan-cli device add for its replacement; meanwhile, the replicas are rebuilt on other stores";
+    204 StoreFailed         Refresh "a device of the store has failed, so the store accepts no more writes" "connect the device again, or run xsan-cli device replace for it; meanwhile, the replicas are rebuilt on other stores";
     205 ChecksumMismatch    Backoff "stored data does not match its checksum" "no action is needed, because the data is repaired from another replica; replace the device if the error returns";
     206 StoreCorrupt        Never   "the store cannot be opened, because its own records are damaged" "restart the node with --force-format PATH for each device of the store, or replace the device if the error returns; meanwhile, the replicas are rebuilt on other stores";
     207 DeviceTooSmall      Never   "the device is too small for a store" "use a device or file of at least the size that the message names";
@@ -244,6 +244,7 @@ errors! {
     395 MirrorRefused       Never   "the state of the mirror does not allow it" "follow the message; xsan-cli mirror status shows the state of both sites";
     396 PeerAwaited         Backoff "the cluster has just started, and asks the peer whether it has taken over the mirror" "try again; the wait ends with the peer's answer, or after a minute";
     397 TenantFull          Never   "the quota of its prefix is used up" "xsan-cli quota list shows the use; delete or trim data, or let an operator raise the quota with xsan-cli quota set";
+    398 NameReused          Never   "another thing has taken the name since the dry run" "close the dialog, look at the new one, and choose the action again";
 }
 
 impl Code {

@@ -28,6 +28,8 @@ pub struct PolicyView {
     pub snapshots: Vec<SnapshotRuleView>,
     pub built_in: bool,
     pub volumes: u32,
+    /// The number of its object stores and file systems.
+    pub stores: u32,
 }
 
 /// One rule of the schedule of snapshots.
@@ -64,6 +66,7 @@ impl PolicyView {
                 .collect(),
             built_in: status.built_in,
             volumes: status.volumes,
+            stores: status.stores,
         }
     }
 }

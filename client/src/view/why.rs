@@ -57,7 +57,7 @@ impl Reason {
 
     const fn what(self) -> &'static str {
         match self {
-            Self::Limit => "the volume's limits",
+            Self::Limit => "the limits of the volume or of its quota",
             Self::Device => "its devices",
             Self::Core => "its cores are busy",
             Self::Rebuild => "replicas are being rebuilt",
@@ -69,7 +69,9 @@ impl Reason {
 
     const fn remedy(self) -> &'static str {
         match self {
-            Self::Limit => "raise the limits with xsan-cli volume qos, or those of the policy",
+            Self::Limit => {
+                "raise the limits that xsan-cli volume info or quota list shows; writes also slow down near a quota of space"
+            }
             Self::Device => {
                 "replace the device if others of its kind are faster; xsan-cli node info shows each"
             }
@@ -256,7 +258,7 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
         let us = if reason == Reason::Limit { us } else { us * scale } / each;
         let remedy = match reason {
             Reason::Limit if is_internal(&volume.name) => {
-                "raise the limits of its policy with xsan-cli policy set"
+                "raise the limits of its policy with xsan-cli policy set, or those that xsan-cli quota list shows"
             }
             reason => reason.remedy(),
         };

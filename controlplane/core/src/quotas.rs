@@ -81,6 +81,7 @@ impl Budget {
             grant.growth = share(GROWTH_MAX, certain / FILL_SECONDS, of(|one| one.growth));
             grant.room_bytes =
                 Some(if quota.is_full { 0 } else { left.unwrap_or(max).saturating_add(spare) });
+            grant.free_bytes = Some(if quota.is_full { 0 } else { left.unwrap_or(max) });
         }
         grant
     }

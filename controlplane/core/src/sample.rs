@@ -213,6 +213,7 @@ pub fn add_file_system(name: &str, policy: &str) -> Command {
         created_unix_ms: NOW_UNIX_MS,
         request: xsan_protocol::checksum::crc64(format!("{name} {policy}").as_bytes()),
         default_replica_count: 2,
+        stores_max: 0,
     })
 }
 

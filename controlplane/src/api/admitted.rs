@@ -73,7 +73,7 @@ impl<'a> Call<'a> {
             }
             tenant_object = Some(tenant.object.unwrap_or_else(|| "cluster".to_owned()));
         }
-        let audited = match rule.is_audited {
+        let audited = match rule.is_audited && !context.handle.is_trial() {
             true => Some(audit.begin(caller, rule.call, &describe(&request)).await),
             false => None,
         };
@@ -86,21 +86,26 @@ impl<'a> Call<'a> {
         match self.audited {
             Some(audited) => audited.end(code),
             None if code == Some(Code::Denied) => {
-                self.context.security.audit.refusal(caller, rule.call, "", Code::Denied)
+                let request = if self.context.handle.is_trial() { "dry_run: true" } else { "" };
+                self.context.security.audit.refusal(caller, rule.call, request, Code::Denied)
             }
             None => {}
         }
         let Some(object) = self.tenant_object else { return };
         let state = self.context.handle.state();
         let tenant = Tenant::new(caller, &state);
-        // The numbers of a wider quota include the use of other tenants.
-        let is_of_own_quota = |error: &ApiError| {
-            error.code() == Code::TenantFull
-                && error.object().strip_prefix("quota ").is_some_and(|prefix| tenant.owns(prefix))
+        let is_own = |error: &ApiError| {
+            let noun = match error.code() {
+                // The numbers of a wider quota include the use of other tenants.
+                Code::TenantFull => "quota ",
+                Code::VolumeAttached => "NVMe host ",
+                _ => return false,
+            };
+            error.object().strip_prefix(noun).is_some_and(|name| tenant.owns(name))
         };
         match result {
             Ok(reply) => reply.filter(&tenant),
-            Err(error) if SAFE_ERRORS.contains(&error.code()) || is_of_own_quota(error) => {}
+            Err(error) if SAFE_ERRORS.contains(&error.code()) || is_own(error) => {}
             Err(error) => {
                 let (code, message) = (error.code(), format!("{object}: {}", error.code().what()));
                 *error = ApiError::Refused(Refusal { code, object, message });

@@ -165,7 +165,10 @@ calls! {
     delete_file_system(DeleteFileSystemRequest) -> DeleteFileSystemReply, needs OBJECT_STORES stores::WHAT
         => |node, r| stores::delete_file_system(node, r).await;
     create_file_snapshot(FileSnapshotName) -> FileSnapshot, needs OBJECT_STORES stores::WHAT
-        => |node, r| file_snapshots::create(node, r.name).await;
+        => |node, r, by| {
+            quotas::admit_file_snapshot(node, &by.caller, &r.name)?;
+            file_snapshots::create(node, r.name).await
+        };
     list_file_snapshots(ListFileSnapshotsRequest) -> ListFileSnapshotsReply, needs OBJECT_STORES stores::WHAT
         => |node, r| file_snapshots::list(node, r).await;
     delete_file_snapshot(FileSnapshotName) -> DeleteSnapshotReply, needs OBJECT_STORES stores::WHAT

@@ -68,6 +68,11 @@ pub async fn change(
             (ChangeDeviceReply { plan, ..ask(change).await? }, true)
         }
         Change::Add(add) if !add.is_cache => (ask(Change::Add(add)).await?, false),
+        Change::TryAdd(_) => {
+            let what = "the addition of a device has a dry run";
+            super::upgrade::check_level(&context.handle.state(), FeatureLevel::REPLACEMENTS, what)?;
+            return ask(change).await;
+        }
         other => return ask(other).await,
     };
     let is_shown = |state: &ClusterState| {
@@ -106,6 +111,7 @@ pub async fn cancel_drain(context: &Context, number: u64) -> Result<bool, ApiErr
         FeatureLevel::REPLACEMENTS,
         "a drain can be cancelled without device add",
     )?;
+    context.handle.end_trial().await;
     at_node(context, node, Change::Keep(store.device.clone()), false).await.map(|_| true)
 }
 

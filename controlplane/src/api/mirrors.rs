@@ -130,6 +130,8 @@ pub async fn create(
     let state =
         match state.mirror(&name).ok().filter(|old| old.peer == peer && old.is_founder && old.term == 1) {
             Some(old) => {
+                // A refusal of the members must leave the settings alone.
+                try_step(context, &state, (old.id, old.term), Step::Add(members.clone()))?;
                 commit(context, (old.id, old.term), Step::Set(settings.unwrap_or_default())).await?;
                 commit(context, (old.id, old.term), Step::Add(members)).await?
             }

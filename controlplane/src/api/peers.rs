@@ -92,6 +92,7 @@ pub async fn add(context: &Context, request: proto::AddPeerRequest) -> Result<Pe
     {
         return Err(ApiError::Refused(refusal));
     }
+    context.handle.end_trial().await;
     let own_name = if own_name.is_empty() { state.map().cluster_id.clone() } else { own_name };
     let pair =
         proto::PairRequest { secret: token.secret, name: own_name, nodes: first_nodes(context, &state) };

@@ -10,6 +10,7 @@ use xsan_control_core::state::policy::is_built_in;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Locality, Policy};
 use xsan_protocol::proto;
 
@@ -36,10 +37,15 @@ pub async fn list(
 }
 
 fn status(state: &ClusterState, policy: &Policy) -> proto::PolicyStatus {
+    let (hidden, volumes): (Vec<_>, Vec<_>) =
+        state.followers(&policy.name).partition(|volume| is_internal(&volume.name));
+    let stores = state.catalog().stores.iter().filter(|store| !store.is_snapshot());
     proto::PolicyStatus {
         policy: Some(policy.into()),
         built_in: is_built_in(&policy.name),
-        volumes: u32::try_from(state.followers(&policy.name).count()).unwrap_or(u32::MAX),
+        volumes: volumes.len() as u32,
+        stores: stores.filter(|store| hidden.iter().any(|volume| volume.id.0 == store.data_volume)).count()
+            as u32,
     }
 }
 

@@ -7,7 +7,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use xsan_control_core::quotas::Budget;
 use xsan_control_core::state::command::{Command, Reply};
-use xsan_protocol::proto::{self, QuotaGrant, QuotaGrants, QuotaUse, TenantQuota, TenantQuotaStatus};
+use xsan_control_core::state::error::StateError;
+use xsan_protocol::limits::NEW_STORE_BYTES;
+use xsan_protocol::proto::{self, QuotaGrant, QuotaGrants, QuotaUse, Role, TenantQuota, TenantQuotaStatus};
+use xsan_trust::Caller;
 
 use super::Context;
 use super::buckets::newest;
@@ -50,6 +53,38 @@ pub async fn delete(
     context.handle.propose_and_apply(Command::RemoveQuota(request)).await?;
     sleep(2 * ROUND).await;
     Ok(proto::DeleteTenantQuotaReply {})
+}
+
+/// Counts the quotas of a new file system. Returns the number of all object stores below which they surely have room, or 0.
+///
+/// A database takes its space without a write of a client, and many nodes may create file systems at once.
+pub async fn stores_max(context: &Context, name: &str) -> Result<u32, ApiError> {
+    let covers = |quota: &&TenantQuota| quota.used_bytes_max != 0 && name.starts_with(&quota.prefix);
+    if !context.handle.state().catalog().quotas.iter().any(|quota| covers(&quota)) {
+        return Ok(0);
+    }
+    let state = newest(context).await;
+    let (count, mut fitting) = (Count::take(context, &state).await, u64::from(u16::MAX));
+    for quota in state.catalog().quotas.iter().filter(covers) {
+        let used =
+            count.used_bytes(&state, &quota.prefix).0.saturating_add(count.due_bytes(&state, &quota.prefix));
+        fitting = fitting.min(quota.used_bytes_max.saturating_sub(used).div_ceil(NEW_STORE_BYTES));
+        if fitting == 0 && state.catalog().file_system(name).is_none() {
+            return Err(StateError::QuotaFull { prefix: quota.prefix.clone() }.into());
+        }
+    }
+    Ok(state.catalog().stores.len() as u32 + fitting as u32)
+}
+
+/// Refuses a full tenant a snapshot of a file system, after which its database grows. Operators still take their backups.
+pub fn admit_file_snapshot(context: &Context, caller: &Caller, name: &str) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    match state.catalog().quotas.iter().find(|quota| quota.is_full && name.starts_with(&quota.prefix)) {
+        Some(full) if caller.role() == Role::Tenant => {
+            Err(StateError::QuotaFull { prefix: full.prefix.clone() }.into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Keeps the quotas while this node leads.

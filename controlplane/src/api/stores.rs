@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
+use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_nodekit::random;
 use xsan_protocol::error::Code;
@@ -110,14 +111,27 @@ pub async fn create_file_system(
     context: &Context,
     request: proto::CreateFileSystemRequest,
 ) -> Result<ObjectStoreStatus, ApiError> {
+    /// A node whose state lags behind would count in vain for ever.
+    const COUNTS_MAX: u32 = 16;
     let name = request.name.clone();
-    let add = AddFileSystem {
-        file_system: Some(request),
-        created_unix_ms: unix_ms(),
-        request: random::number(),
-        default_replica_count: context.default_replica_count.into(),
-    };
-    propose_if_room(context, placing::on_live_nodes(context, Command::AddFileSystem(add)).await?).await?;
+    for counts in 1.. {
+        let stores_max = super::quotas::stores_max(context, &name).await?;
+        let add = AddFileSystem {
+            file_system: Some(request.clone()),
+            created_unix_ms: unix_ms(),
+            request: random::number(),
+            default_replica_count: context.default_replica_count.into(),
+            stores_max,
+        };
+        match propose_if_room(context, placing::on_live_nodes(context, Command::AddFileSystem(add)).await?)
+            .await
+        {
+            Ok(_) => break,
+            Err(ApiError::Refused(refusal))
+                if refusal == StateError::CountOutdated.into() && counts < COUNTS_MAX => {}
+            Err(error) => return Err(error),
+        }
+    }
     status(&context.handle.state(), StoreKind::Files, &name)
 }
 

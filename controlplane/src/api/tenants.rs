@@ -7,10 +7,20 @@
 use std::fmt::Debug;
 
 use xsan_control_core::state::ClusterState;
+use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::change_in_task_request::Change;
 use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind, TaskKind};
 use xsan_trust::Caller;
+
+/// The findings about the whole cluster that a tenant can notice.
+const SHARED_CHECKS: [Check; 5] = [
+    Check::NoLeader,
+    Check::GroupsUnavailable,
+    Check::ColdUnavailable,
+    Check::GroupsDegraded,
+    Check::StoreFull,
+];
 
 /// The error is the action that the tenant may not take.
 type Checked = Result<(), String>;
@@ -61,7 +71,10 @@ impl<'a> Tenant<'a> {
 
     /// `object` is a noun and a name, as in events.
     fn owns_object(&self, object: &str) -> bool {
-        ["volume ", "file system "]
+        if let Some(prefix) = object.strip_prefix("quota ") {
+            return self.owns(prefix) || self.caller.rights.prefix.starts_with(prefix);
+        }
+        ["volume ", "file system ", "NVMe host "]
             .iter()
             .any(|noun| object.strip_prefix(noun).is_some_and(|name| self.owns(name)))
     }
@@ -71,6 +84,22 @@ impl<'a> Tenant<'a> {
         let own = self.state.catalog().buckets_in(store.id()).filter(|bucket| self.owns(&bucket.name));
         store.bucket_count = own.count() as u32;
         self.owns(&store.name) || store.kind() == StoreKind::Objects && store.bucket_count > 0
+    }
+
+    /// Also gives it the general texts of its check, because its own ones may name the objects of others.
+    fn sees_finding(&self, finding: &mut proto::Finding) -> bool {
+        let Some(check) = Check::ALL.iter().find(|check| check.code() == finding.code) else { return false };
+        (finding.message, finding.remedy) = (check.what().to_owned(), check.remedy().to_owned());
+        if SHARED_CHECKS.contains(check) {
+            "cluster".clone_into(&mut finding.object);
+            "tell an operator if it stays".clone_into(&mut finding.remedy);
+            return true;
+        }
+        let (catalog, object) = (self.state.catalog(), finding.object.as_str());
+        // The object of a hidden volume is that of its store, with a word in brackets.
+        let store = catalog.stores.iter().find(|store| object.split(" (").next() == Some(&store.describe()));
+        self.owns_object(object)
+            || store.is_some_and(|store| catalog.buckets_in(store.id).any(|bucket| self.owns(&bucket.name)))
     }
 
     fn has_key(&self, key: &proto::AccessKey) -> bool {
@@ -212,7 +241,8 @@ macro_rules! replies {
 
 replies! {
     ClusterStatusReply => |r, tenant| {
-        r.findings.clear();
+        r.findings.retain_mut(|finding| tenant.sees_finding(finding));
+        r.findings.dedup();
         r.volume_count = tenant.state.map().volumes.values().filter(|one| tenant.owns(&one.name) && !one.name.contains('@')).count() as u32;
         r.object_stores.retain_mut(|store| tenant.sees_store(store));
         r.file_systems.retain_mut(|store| tenant.sees_store(store));
@@ -227,7 +257,7 @@ replies! {
         r.snapshots.retain(|one| one.snapshot.as_ref().is_some_and(|snapshot| tenant.owns(&snapshot.name)));
         r.snapshots.iter_mut().for_each(|one| one.clones.retain(|clone| tenant.owns(clone)));
     };
-    ListPoliciesReply => |r, _| r.policies.iter_mut().for_each(|policy| policy.volumes = 0);
+    ListPoliciesReply => |r, _| r.policies.iter_mut().for_each(|policy| (policy.volumes, policy.stores) = (0, 0));
     ListTasksReply => |r, tenant| r.tasks.retain(|task| tenant.owns_object(&task.object));
     ListBucketsReply => |r, tenant| r.buckets.retain(|one| one.bucket.as_ref().is_some_and(|bucket| tenant.owns(&bucket.name)));
     ListObjectStoresReply => |r, tenant| r.stores.retain_mut(|store| tenant.sees_store(store));

@@ -11,28 +11,46 @@ use xsan_protocol::map::{Group, Member, Node, Pool, Store};
 use xsan_protocol::placement::Replica;
 use xsan_protocol::proto;
 
+use super::Context;
 use super::forecast::{apply_settled, forecast};
 use super::keepers::count_groups;
 use super::plans::{add_forecast, at_rate};
 use super::survey::Survey;
 
-/// The disks that announce their failure, or are too hot.
-pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
+/// The disks that announce their failure, or are too hot: each with its message and its remedy.
+pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
     let mut found = Vec::new();
     for node in survey.state.map().nodes.values() {
         for disk in survey.answers.get(&node.id).into_iter().flat_map(|answer| &answer.status.disks) {
             let object = || format!("device {} of node {}", disk.device, node.name);
             let label = format!("{}, serial {}", disk.model, disk.serial);
             if !disk.warnings.is_empty() {
-                found.push((Check::DiskFailing, object(), format!("{label}: {}", disk.warnings.join("; "))));
+                let remedy = Check::DiskFailing
+                    .remedy()
+                    .replace("NODE OLD", &format!("{} {}", node.name, disk.device));
+                found.push((
+                    Check::DiskFailing,
+                    object(),
+                    format!("{label}: {}", disk.warnings.join("; ")),
+                    remedy,
+                ));
             }
             if disk.is_too_hot {
                 let now = disk.celsius.map(|celsius| format!(": {celsius} °C")).unwrap_or_default();
-                found.push((Check::DiskHot, object(), label + &now));
+                found.push((Check::DiskHot, object(), label + &now, Check::DiskHot.remedy().to_owned()));
             }
         }
     }
     found
+}
+
+/// Adds an event for a disk of this node that announces its failure.
+pub fn record_failing(context: &Context, disk: &proto::DiskReport) {
+    let object =
+        format!("device {} of node {}", disk.device, context.handle.state().node_name(context.handle.node()));
+    let message =
+        format!("{object}, serial {}, announces its failure: {}", disk.serial, disk.warnings.join("; "));
+    context.leader.add_event("disk-failing", object, message);
 }
 
 /// Plans the removal of a store of `node`. The plan has a refusal if replicas or fragments would stay on the store.

@@ -184,11 +184,9 @@ pub fn usable_space(survey: &Survey) -> Vec<UsableSpace> {
         if !is_on(&replicas, pool.media) {
             actual.media = Media::Any;
         }
-        let fragments = describe_fragments(pool).zip(fragments).map(|(name, layout)| {
-            (
-                if is_on(&layout, pool.keeper_media()) { name } else { format!("{name} or other devices") },
-                layout,
-            )
+        let fragments = fragments.and_then(|layout| {
+            let media = if is_on(&layout, pool.keeper_media()) { pool.keeper_media() } else { Media::Any };
+            Some((describe_fragments(pool, media)?, layout))
         });
         for (name, layout) in [(describe_replicas(&actual), replicas)].into_iter().chain(fragments) {
             let most = all.entry(name).or_default();

@@ -66,12 +66,15 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         links::findings(survey),
         super::nvme::findings(survey),
         super::mirrors::findings(survey),
-        super::devices::findings(survey),
-        super::quotas::findings(&survey.state),
     ]
     .concat()
     {
         found.add(check, object, message);
+    }
+    for (check, object, message, remedy) in
+        [super::devices::findings(survey), super::quotas::findings(&survey.state)].concat()
+    {
+        found.add_with_remedy(check, object, message, &remedy);
     }
     found.blame_links();
     if found.has(Check::ClockWrong) {
@@ -272,6 +275,9 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
         }
         Check::GroupsDegraded if rests => {
             "start the nodes that are down; the replicas of a node are not rebuilt elsewhere until its maintenance ends"
+        }
+        Check::GroupsDegraded if survey.state.map().nodes.keys().all(|node| survey.serves(*node)) => {
+            "all nodes run, so wait while RESYNC shows; otherwise follow the other findings, or add devices until enough nodes have one"
         }
         _ => check.remedy(),
     }

@@ -26,6 +26,7 @@ pub mod moves;
 mod nvme;
 pub mod plans;
 pub mod quotas;
+pub mod returns;
 mod room;
 #[cfg(test)]
 pub mod sample;

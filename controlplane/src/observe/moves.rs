@@ -9,14 +9,15 @@ use xsan_protocol::objects::{is_internal, volume_label};
 use xsan_protocol::policy::{Media, Spread};
 use xsan_protocol::proto;
 
-use super::forecast::usage;
+use super::forecast::{misplaced, usage};
 use super::plans::at_rate;
 use super::survey::Survey;
 use super::usage::Stored;
 
 /// Describes the replicas, devices, code and home of a pool, for example `3 replicas on ssd`.
 pub fn describe(state: &ClusterState, pool: &Pool) -> String {
-    let cold = describe_fragments(pool).map_or_else(String::new, |cold| format!(", cold data as {cold}"));
+    let cold = describe_fragments(pool, pool.keeper_media())
+        .map_or_else(String::new, |cold| format!(", cold data as {cold}"));
     let apart = match pool.spread {
         Spread::Domains => "",
         Spread::Nodes => ", whatever the failure domain",
@@ -31,8 +32,8 @@ pub fn describe_replicas(pool: &Pool) -> String {
 }
 
 /// Returns a text such as `4+2 fragments on hdd`.
-pub fn describe_fragments(pool: &Pool) -> Option<String> {
-    let (code, on) = (pool.code?, |noun| on_devices(pool, noun, pool.keeper_media()));
+pub fn describe_fragments(pool: &Pool, media: Media) -> Option<String> {
+    let (code, on) = (pool.code?, |noun| on_devices(pool, noun, media));
     Some(match (code.data, code.width()) {
         (1, 1) => format!("1 {}", on("copy")),
         (1, copies) => format!("{copies} {}", on("copies")),
@@ -100,7 +101,10 @@ pub fn plan(
     let rate = at_rate(survey);
     proto::MovePlan {
         from: describe(after, from),
-        to: describe(after, to),
+        to: match misplaced(survey, after, to) {
+            [0, 0] => describe(after, to),
+            _ => format!("{}; other devices stand in, because too few nodes have these", describe(after, to)),
+        },
         bytes_max: match from.code.or(to.code) {
             // The reports of replicas leave out cold data.
             Some(_) => raw_bytes_peak.unwrap_or(replicated(size)),

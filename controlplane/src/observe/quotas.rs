@@ -12,6 +12,7 @@ use xsan_nodekit::size::Size;
 use xsan_nodekit::tenants::GRANTS_VALID_NS;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::{Lineage, VolumeId};
+use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Node, Volume};
 use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::proto::{LocalQuotasRequest, QuotaGrants, QuotaReports, TenantQuota, TenantQuotaStatus};
@@ -133,6 +134,17 @@ impl Count {
         )
     }
 
+    /// The space that the databases of new file systems under a prefix are about to take.
+    pub fn due_bytes(&self, state: &ClusterState, prefix: &str) -> u64 {
+        let stores = state.file_systems_under(prefix).filter(|store| !store.is_snapshot());
+        let databases = stores.filter_map(|store| state.map().volumes.get(&VolumeId(store.metadata_volume)));
+        databases
+            .map(|volume| {
+                NEW_STORE_BYTES.saturating_sub(self.usage.stored_bytes(volume.lineage).unwrap_or(0))
+            })
+            .sum()
+    }
+
     /// In a lineage with volumes of others, the layers count that the own volumes and snapshots build on.
     fn of_lineage(&self, state: &ClusterState, lineage: Lineage, own: &[&Volume]) -> Option<u64> {
         let moved = state.map().moves.get(&lineage).and_then(|one| self.usage.stored_bytes(one.to));
@@ -171,12 +183,13 @@ pub async fn list(context: &Context, state: &ClusterState) -> Vec<TenantQuotaSta
     state.catalog().quotas.iter().map(|quota| count.status(state, quota)).collect()
 }
 
-pub fn findings(state: &ClusterState) -> Vec<(Check, String, String)> {
+pub fn findings(state: &ClusterState) -> Vec<(Check, String, String, String)> {
     let finding = |quota: &TenantQuota| {
         (
             Check::QuotaFull,
             format!("quota {}", quota.prefix),
             format!("its {} are used up", Size(quota.used_bytes_max)),
+            Check::QuotaFull.remedy().replace("PREFIX", &quota.prefix),
         )
     };
     state.catalog().quotas.iter().filter(|quota| quota.is_full).map(finding).collect()

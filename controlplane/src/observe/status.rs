@@ -48,7 +48,7 @@ enum VolumeState {
     Standby,
     /// The volume serves I/O with fewer replicas or fragments than wanted.
     Degraded,
-    /// The store of a replica is full. Writes fail now or soon.
+    /// The store of a replica is full, or a quota of its name. Writes fail now or soon.
     Full,
     /// Data is lost, or scrubs found replicas that differ.
     Damaged,
@@ -166,6 +166,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
     };
     volumes.retain(|known| is_listed(known));
     volumes.sort_by_key(|known| known.id);
+    let full_quotas = Vec::from_iter(survey.state.catalog().quotas.iter().filter(|quota| quota.is_full));
     let state = |known: &Volume| {
         if survey.state.tasks().writing(known.id).is_some_and(|task| task.is_incomplete) {
             return VolumeState::Incomplete;
@@ -180,7 +181,10 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
                 return VolumeState::Inactive;
             }
         }
-        let of_pool = worst.get(&known.pool).copied().unwrap_or_default();
+        let mut of_pool = worst.get(&known.pool).copied().unwrap_or_default();
+        if full_quotas.iter().any(|quota| known.name.starts_with(&quota.prefix)) {
+            of_pool = of_pool.max(VolumeState::Full);
+        }
         if is_damaged(known) || !losses.of(known).is_empty() {
             of_pool.max(VolumeState::Damaged)
         } else if survey.state.check_not_standby(known).is_err() {

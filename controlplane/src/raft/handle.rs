@@ -33,6 +33,7 @@ use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::standing::Switches;
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
+use super::trial::Trial;
 use super::{Raft, TypeConfig, offline};
 use crate::clock::Sleep;
 
@@ -111,6 +112,7 @@ pub struct RaftHandle {
     switches: Switches,
     /// Closed when no task of openraft uses the network any more.
     network_users: watch::Sender<()>,
+    trial: Option<Trial>,
 }
 
 impl RaftHandle {
@@ -145,7 +147,23 @@ impl RaftHandle {
         let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
         let contact = LeaderContact::default();
         tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
-        Ok(Self { raft, node, timing, channels, state, sleep, contact, switches, network_users })
+        Ok(Self { raft, node, timing, channels, state, sleep, contact, switches, network_users, trial: None })
+    }
+
+    /// Returns a handle that commits nothing.
+    pub fn for_trial(&self, trial: &Trial) -> Self {
+        Self { trial: Some(trial.clone()), ..self.clone() }
+    }
+
+    pub const fn is_trial(&self) -> bool {
+        self.trial.is_some()
+    }
+
+    /// In a trial, reports that the call would be accepted, and never returns.
+    pub async fn end_trial(&self) {
+        if let Some(trial) = &self.trial {
+            trial.accept().await
+        }
     }
 
     /// Makes this node the only voter of a new cluster. Does nothing if the node has a log already.
@@ -391,6 +409,14 @@ impl RaftHandle {
 
     /// Returns the reply, which may be a refusal, and a version of the state that shows the command.
     async fn commit(&self, command: Command) -> Result<(Reply, MapVersion), ProposeError> {
+        if let Some(trial) = &self.trial {
+            let mut copy = ClusterState::clone(&self.state());
+            let version = copy.version();
+            return match too_large(&command).map_or_else(|| copy.apply(&command).0, Reply::Refused) {
+                refused @ Reply::Refused(_) => Ok((refused, version)),
+                _ => trial.accept().await,
+            };
+        }
         let deadline = Instant::now() + LEADER_WAIT;
         let mut outcome_unknown = false;
         loop {

@@ -32,6 +32,7 @@ pub mod service;
 mod standing;
 pub mod state_machine;
 mod ticks;
+pub mod trial;
 
 use openraft::impls::{BasicNode, leader_id_std};
 

@@ -1,17 +1,17 @@
 //! The table of the changes that the page makes. Each is one call of the API, and returns the view of the CLI's.
 //!
-//! `fields` reads the request, and `trial` is the dry run of calls that have none. The other files have the handlers.
+//! `fields` reads the request, and `identities` checks its names. The other files have the handlers.
 //!
-//! Invariant: a request with `dry_run` changes nothing. It ends in `change!`, or is the API's own dry run in `plan!`.
+//! Invariant: a request with `dry_run` changes nothing. `change!` makes it a `Trial`, and `plan!` the API's own dry run.
 
 mod fields;
+mod identities;
 mod nodes;
 mod nvme;
 mod objects;
 mod policies;
 mod protection;
 mod stores;
-mod trial;
 mod users;
 mod volumes;
 
@@ -22,6 +22,8 @@ use xsan_protocol::error::Code;
 use xsan_trust::calls::Rule;
 
 use super::caller::{Caller, Failure};
+use crate::observe::{Context, fan_out};
+use crate::raft::trial::Trial;
 use fields::Fields;
 
 type Outcome = Result<Value, Failure>;
@@ -32,8 +34,6 @@ struct Action {
     rule: &'static Rule,
     fields: Fields,
     dry_run: bool,
-    /// Whether a dry run has applied the change to a copy of the cluster state.
-    is_tried: bool,
 }
 
 impl Action {
@@ -43,6 +43,14 @@ impl Action {
         self.caller.admit_name(self.rule, noun, &name)?;
         Ok(name)
     }
+
+    /// Begins a dry run, on the leader's newest state.
+    async fn trial(&self) -> Result<(Trial, Context), Failure> {
+        let (trial, real) = (Trial::default(), &self.caller.context);
+        fan_out::catch_up(real).await.ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
+        let context = Context { handle: real.handle.for_trial(&trial), ..real.clone() };
+        Ok((trial, context))
+    }
 }
 
 /// Ends the reading of the fields, and returns from the present function in a dry run.
@@ -50,7 +58,7 @@ macro_rules! end_dry_run {
     ($action:ident) => {
         $action.fields.finish()?;
         if $action.dry_run {
-            return Ok(serde_json::json!({ "dry_run": true, "is_tried": $action.is_tried }));
+            return Ok(serde_json::json!({ "dry_run": true }));
         }
     };
 }
@@ -59,7 +67,14 @@ macro_rules! end_dry_run {
 macro_rules! change {
     ($action:ident, $call:ident, $method:ident, $message:expr) => {{
         let message = $message;
-        super::end_dry_run!($action);
+        $action.fields.finish()?;
+        if $action.dry_run {
+            let request = $action.caller.request(stringify!($call), message)?;
+            let (trial, context) = futures::FutureExt::boxed($action.trial()).await?;
+            let handler = xsan_protocol::proto::cluster_server::Cluster::$method(&context, request);
+            trial.run(Box::pin(async { handler.await.map(drop) })).await?;
+            return Ok(serde_json::json!({ "dry_run": true }));
+        }
         super::super::caller::call!($action.caller, $call, $method, message)
     }};
 }
@@ -167,7 +182,12 @@ pub async fn run(
     let unknown = || Failure::new(Code::InvalidArgument, format!("action {wanted:?} is unknown"));
     let (name, rule) = rules().find(|(name, _)| *name == wanted).ok_or_else(unknown)?;
     caller.admit_to(rule)?;
-    dispatch(name, Action { caller, rule, fields, dry_run, is_tried: false }).await.map(Json)
+    let identities = identities::check(&caller, &mut fields).await?;
+    let mut answer = dispatch(name, Action { caller, rule, fields, dry_run }).await?;
+    if let Some(answer) = answer.as_object_mut().filter(|_| dry_run) {
+        answer.insert("identities".to_owned(), serde_json::json!(identities));
+    }
+    Ok(Json(answer))
 }
 
 #[cfg(test)]

@@ -170,7 +170,8 @@ impl Caller {
             return Ok(());
         }
         self.context.security.audit.refusal(&who, rule.call, &object, Code::Denied);
-        Err(Failure { code: Code::Denied, message: who.denial(&format!("use {object}")), object })
+        let message = who.denial(&format!("use {object}; begin the name with {}", who.rights.prefix));
+        Err(Failure { code: Code::Denied, message, object })
     }
 
     /// Returns a client with the rights of the node. Use it only for names that the API has listed for the caller.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use xsan_client::view::quota::TenantQuotaView;
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
-use xsan_protocol::objects::volume_label;
+use xsan_protocol::objects::{is_internal, volume_label};
 use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::{
     self, ClusterStatusReply, DataStatus, Latency, MirrorRole, NodePerf, ServiceStats, StoreKind,
@@ -107,6 +107,7 @@ async fn collect(context: &Context) -> String {
     links(&mut all, context);
     if let Some(mut perf) = perf {
         data_process(&mut all, &perf);
+        perf.volumes.retain(|volume| has_own_label(&state, &volume.name));
         volumes(&mut all, &mut perf.volumes);
     }
     calls(&mut all, &services);
@@ -255,6 +256,12 @@ fn data_process(all: &mut Families, perf: &NodePerf) {
         };
         all.counter(&name, "A counter of xsan-debug perf-stats", &[], value);
     }
+}
+
+/// Hidden volumes of open snapshots, or from before a rollback, would repeat a series.
+fn has_own_label(state: &ClusterState, name: &str) -> bool {
+    let store = || state.store_of(state.map().volume_named(name)?.id);
+    !is_internal(name) || store().is_some_and(|store| !store.is_snapshot())
 }
 
 fn volumes(all: &mut Families, volumes: &mut [proto::VolumePerf]) {

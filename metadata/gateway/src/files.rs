@@ -109,6 +109,11 @@ impl FileSystem {
         self.client().is_removed()
     }
 
+    /// The space that the quotas of its tenant leave. `None`: they set no limit.
+    pub fn tenant_free_bytes(&self) -> Option<u64> {
+        self.gateway.router.link.quotas.account("file system", &self.record.name)?.tenant()?.free_bytes()
+    }
+
     /// Whether the cluster has reached a feature level.
     pub async fn has_level(&self, level: FeatureLevel) -> Result<bool> {
         self.gateway.router.link.has_level(level).await

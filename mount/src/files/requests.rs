@@ -573,7 +573,7 @@ impl Filesystem for Requests {
             self,
             request,
             reply,
-            |mounted| mounted.space.of(&mounted.quota(inode).await?).await,
+            |mounted| mounted.space.of(&mounted.quota(inode).await?, mounted.files.tenant_free_bytes()).await,
             |(bytes, files)| {
                 let (pages, free, page) = (bytes.0 / PAGE, bytes.1 / PAGE, PAGE as u32);
                 reply.statfs(pages, free, free, files.0, files.1, page, NAME_BYTES_MAX as u32, page);

@@ -8,7 +8,6 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use xsan_client::{ClientError, ControlClient};
 use xsan_meta_core::proto::{Quota, Refusal};
-use xsan_protocol::proto::TenantQuotaStatus;
 
 use super::mounted::ROOT_WAIT;
 
@@ -37,13 +36,6 @@ fn amounts(used: u64, max: u64, free: u64) -> Amounts {
     (used + free, free)
 }
 
-/// The space that a tenant's quota leaves for a file system. `None`: it sets no limit.
-fn room(status: &TenantQuotaStatus, name: &str) -> Option<u64> {
-    let quota =
-        status.quota.as_ref().filter(|quota| name.starts_with(&quota.prefix) && quota.used_bytes_max != 0)?;
-    Some(if quota.is_full { 0 } else { quota.used_bytes_max.saturating_sub(status.used_bytes.unwrap_or(0)) })
-}
-
 impl Space {
     pub async fn new(control: ControlClient, name: &str) -> Self {
         let space = Self {
@@ -68,11 +60,7 @@ impl Space {
         let answer = tokio::spawn(async move {
             let (status, store) = (control.cluster_status().await?, control.get_file_system(&name).await?);
             let free = status.capacity_bytes.saturating_sub(status.used_bytes);
-            // Nodes of earlier releases refuse this call.
-            let quotas = control.list_tenant_quotas().await.unwrap_or_default();
-            let rooms = quotas.iter().filter_map(|status| room(status, &name));
-            free_bytes
-                .store(rooms.fold(free / u64::from(store.replica_count.max(1)), u64::min), Ordering::Relaxed);
+            free_bytes.store(free / u64::from(store.replica_count.max(1)), Ordering::Relaxed);
             Ok::<(), ClientError>(())
         });
         if !matches!(timeout(ANSWER_WAIT, answer).await, Ok(Ok(Ok(())))) {
@@ -93,9 +81,9 @@ impl Space {
     }
 
     /// Returns the bytes and the inodes of a quota.
-    pub async fn of(&self, quota: &Quota) -> (Amounts, Amounts) {
+    pub async fn of(&self, quota: &Quota, tenant_free_bytes: Option<u64>) -> (Amounts, Amounts) {
         self.refresh().await;
-        let free = self.free_bytes.load(Ordering::Relaxed);
+        let free = self.free_bytes.load(Ordering::Relaxed).min(tenant_free_bytes.unwrap_or(u64::MAX));
         (
             amounts(quota.used_bytes, quota.bytes_max, free),
             amounts(quota.files, quota.files_max, free / INODE_BYTES),

@@ -66,7 +66,7 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         cold_after_ms: number(&mut root, "cold_after_ms", COLD_AFTER_MS)?,
     };
     // The output of `policy info` has these too.
-    for told in ["built_in", "volumes"] {
+    for told in ["built_in", "volumes", "stores"] {
         root.take(told);
     }
     root.end()?;

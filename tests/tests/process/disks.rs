@@ -272,10 +272,13 @@ fn watched_host(config: &mut Value, data_dir: &Path) {
 
 #[test]
 fn a_disk_that_announces_its_failure_is_reported_and_replaced() -> Result<()> {
-    let cluster = Cluster::start_with(3, NodeOptions { configure: watched_host, ..NodeOptions::default() })?;
+    let mut cluster =
+        Cluster::start_with(3, NodeOptions { configure: watched_host, ..NodeOptions::default() })?;
     cluster.create_volume("vm", "16MiB", 3)?;
     let content = cluster.fill(0, "vm", BYTES, 1)?;
     cluster.wait_finding("DISK_FAILING", "S-17", true)?;
+    ensure!(cluster.cli(&["health"])?.stdout.contains("device replace node-002 /"));
+    ensure!(cluster.run("events")?.contains("disk-failing"));
     let listed = cluster.run("device list node-002")?;
     ensure!(
         ["Example 2TB", "41 %", "38 °C", "spare capacity"].iter().all(|text| listed.contains(text)),
@@ -320,10 +323,30 @@ fn a_disk_that_announces_its_failure_is_reported_and_replaced() -> Result<()> {
         all.nodes[1].stores.iter().filter(|store| !store.leaving).count() == 2
     })?;
     replace(&new, "--json")?.succeeded()?;
+
+    // Regression: the task of a dead node showed 99 %, and its return erased the old disk at once.
+    cluster.kill_node(1)?;
+    cluster.wait_status("the failover", SETTLE_DEADLINE, |all| {
+        all.nodes.iter().any(|one| one.leader)
+            && all.nodes[1].state == "down"
+            && all.nodes[1].member_groups == 0
+    })?;
+    let task = cluster.cli_json(&["task", "list"])?[0].take();
+    ensure!(task["state"] == "waiting" && task["percent"].as_u64() < Some(99), "{task}");
+    cluster.start_again(&[1])?;
     cluster.wait_status("the drain", 2 * RESYNC_DEADLINE, |all| all.nodes[1].stores.len() == 1)?;
+    let events = cluster.run("events")?;
+    let (_, later) = events.rsplit_once("node-002 is down").unwrap_or_default();
+    ensure!(
+        later.split("no longer has store").next().is_some_and(|early| early.contains("every replica")),
+        "{events}"
+    );
     cluster.wait_finding("DISK_FAILING", "S-17", false)?;
     cluster.wait_healthy(RESYNC_DEADLINE)?;
-    ensure!(devices()?[0]["device"] == new && cluster.content(1, "vm", BYTES)? == content);
+    ensure!(
+        cluster.cli_json(&["device", "list", "node-002"])?[0]["device"] == new
+            && cluster.content(1, "vm", BYTES)? == content
+    );
     Ok(())
 }
 
@@ -346,5 +369,34 @@ fn stores_open_when_their_cache_device_is_back() -> Result<()> {
         .into_iter()
         .try_for_each(|code| cluster.wait_finding(code, "", false))?;
     ensure!(cluster.content(0, "vm", content.len())? == content && cluster.processes()? == processes);
+    Ok(())
+}
+
+#[test]
+fn disks_open_when_they_return_with_exchanged_names_or_before_their_key() -> Result<()> {
+    let mut cluster = Cluster::start_with(1, NodeOptions { configure: usual_host, ..NodeOptions::small() })?;
+    cluster.create_volume("vm", "64MiB", 1)?;
+    let (content, base) = (cluster.fill(0, "vm", 32 << 20, 1)?, cluster.node(0).data_dir.clone());
+    let rename = |from, to| fs::rename(base.with_extension(from), base.with_extension(to));
+    let start_without = |cluster: &mut Cluster, disks: &[(&'static str, &'static str)]| {
+        cluster.stop_node(0)?;
+        disks.iter().try_for_each(|(from, to)| rename(*from, *to))?;
+        let node = cluster.node_mut(0);
+        let starts = node.ready_count()? + 1;
+        node.start(node.later_command(&[]))?;
+        node.wait_ready(starts)?;
+        cluster.wait_finding("STORE_FAILED", "", true)
+    };
+    start_without(&mut cluster, &[("a", "first")])?;
+    rename("key", "safe").and_then(|()| rename("first", "a"))?;
+    cluster.wait_finding("STORE_FAILED", "key_command", true)?;
+    rename("safe", "key")?;
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
+    ensure!(cluster.content(0, "vm", content.len())? == content);
+
+    start_without(&mut cluster, &[("a", "first"), ("b", "second")])?;
+    rename("first", "b").and_then(|()| rename("second", "a"))?;
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
+    ensure!(cluster.content(0, "vm", content.len())? == content);
     Ok(())
 }

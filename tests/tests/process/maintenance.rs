@@ -331,3 +331,26 @@ fn commands_that_lose_redundancy_are_refused_and_health_reports_dead_nodes() {
     drop(cluster.restart(2));
     wait_removal_logged(&cluster, 2);
 }
+
+/// No leader had seen both ends of the incident, so it stayed open for ever.
+#[test]
+fn a_node_that_returns_with_a_restart_of_all_gets_its_event() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    let wait_last = |cluster: &Cluster, kind: &str| {
+        let look = || {
+            let events = cluster.run("events")?;
+            let last = events.lines().rfind(|line| line.contains("node node-003 is "));
+            Ok(if last.is_some_and(|line| line.contains(kind)) {
+                Look::Done(())
+            } else {
+                Look::NotYet(events)
+            })
+        };
+        until(kind, SETTLE_DEADLINE, look).unwrap();
+    };
+    cluster.kill_node(2).unwrap();
+    wait_last(&cluster, "node-down");
+    (0..2).for_each(|node| cluster.stop_node(node).unwrap());
+    cluster.start_again(&[2, 1, 0]).unwrap();
+    wait_last(&cluster, "node-up");
+}

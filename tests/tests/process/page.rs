@@ -2,6 +2,8 @@
 
 #[path = "page/daily_work.rs"]
 mod daily_work;
+#[path = "page/dry_runs.rs"]
+mod dry_runs;
 #[path = "page/objects.rs"]
 mod objects;
 
@@ -91,6 +93,12 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
         browser.click(label).and_then(|()| browser.wait_text("main", text)).unwrap();
     }
 
+    // Regression: the page showed two short outages as one long one.
+    let outages = "import('./views/events.js').then(({ incidents }) => incidents(
+        [[0, 'down'], [2, 'down'], [8, 'up'], [60, 'down'], [64, 'up']].map(([s, state]) => ({ unix_ms: 1000 * s, event: `node-${state}`, object: 'node a' }))
+    ).map(({ spans }) => spans.map(({ fromMs, toMs }) => toMs - fromMs)))";
+    assert_eq!(browser.value(outages).unwrap(), json!([[8000, 4000]]));
+
     let writer = Writer::start(Work::new(vec![cluster.gateway(0)], "web-1", 0..1024, 1)).unwrap();
     browser.click("Overview").and_then(|()| browser.wait_text("main", "All data has the replicas")).unwrap();
     browser.wait_text("main", "web-1:").unwrap();
@@ -137,6 +145,8 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
 
     cluster.kill_node(0).unwrap();
     browser.wait_text("#stale", "does not answer").unwrap();
+    browser.click("Go on at node-003").and_then(|()| browser.wait_text("#session", "guest, viewer")).unwrap();
+    assert_eq!(browser.value("location.host").unwrap(), cluster.node(2).web().to_string());
     assert_eq!(browser.errors().unwrap(), [""; 0]);
 }
 

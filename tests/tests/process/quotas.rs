@@ -87,6 +87,9 @@ fn a_tenant_that_writes_in_three_ways_stops_at_its_quota_and_can_read_and_delete
     // The refused upload has counted too, so the tenant may be just below its quota again.
     cluster.run("quota set web- --used 100MiB --yes")?;
     cluster.wait_finding("QUOTA_FULL", "web-", true)?;
+    let states =
+        ["web-vm", "other"].map(|name| cluster.cli_json(&["volume", "info", name]).unwrap()["state"].take());
+    ensure!(states[0] == "full" && states[1] != "full", "{states:?}");
     cluster.cli(&["fs", "create", "web-more"])?.refused_with(&[Code::TenantFull], &["web-"])?;
     wait_for("df to show the quota", || {
         ensure!(rustix::fs::statvfs(mount.path(""))?.f_bavail == 0);
@@ -179,5 +182,42 @@ fn copies_of_an_object_stop_at_the_quota() -> Result<()> {
     )?;
     let copies = answers.matches("</CopyObjectResult>").count();
     ensure!(copies > 0 && 24 * (copies + 1) <= 64 + 256 && answers.contains("QuotaExceeded"), "{answers}");
+    Ok(())
+}
+
+/// A database takes its space without a write that a gateway could refuse.
+#[test]
+fn new_file_systems_and_their_snapshots_stop_at_the_quota_and_the_tenant_is_told() -> Result<()> {
+    let options =
+        NodeOptions { security: Security::Secure, file_size: "1GiB".into(), ..NodeOptions::one_shard() };
+    let cluster = Cluster::start_with(1, options)?;
+    cluster
+        .run("policy set default --replica-count 1")
+        .and_then(|_| cluster.run("quota set red- --used 120MiB"))?;
+    for user in ["red", "blue"] {
+        cluster.create_user(user, &["--role", "tenant", "--prefix", &format!("{user}-")])?;
+    }
+    let as_user = |user, line: &str| cluster.cli_as(user, &Vec::from_iter(line.split(' ')));
+    as_user("red", "fs create red-home")?.succeeded()?;
+    let answers = thread::scope(|scope| {
+        let all = Vec::from_iter(
+            (0..10).map(|at| scope.spawn(move || as_user("red", &format!("fs create red-{at}")))),
+        );
+        Result::<Vec<_>>::from_iter(all.into_iter().map(|one| one.join().unwrap()))
+    })?;
+    let refused = answers.iter().filter(|one| one.refused_with(&[Code::TenantFull], &["red-"]).is_ok());
+    ensure!(refused.count() == 8, "{answers:?}");
+
+    cluster.wait_finding("QUOTA_FULL", "red-", true)?;
+    as_user("red", "fs snapshot create red-home@own")?.refused_with(&[Code::TenantFull], &["snapshot"])?;
+    cluster.run("fs snapshot create red-home@backup")?;
+    ensure!(as_user("red", "cluster status")?.stdout.contains("QUOTA_FULL"));
+    wait_for("the event", || {
+        ensure!(as_user("red", "events")?.stdout.contains("quota-full"));
+        Ok(())
+    })?;
+    for line in ["--json cluster status", "events"] {
+        ensure!(!as_user("blue", line)?.succeeded()?.stdout.contains("red-"));
+    }
     Ok(())
 }

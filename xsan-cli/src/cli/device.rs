@@ -93,6 +93,9 @@ pub struct AddOptions {
     /// Also if the device is not empty. All data on it is LOST. A terminal shows the content, and asks
     #[arg(long)]
     force_format: bool,
+    /// Let the node examine the device, and change nothing
+    #[arg(long, conflicts_with = "force_format")]
+    dry_run: bool,
     /// Do not ask
     #[arg(long, short)]
     yes: bool,
@@ -173,8 +176,18 @@ const fn media(kind: Option<Kind>) -> proto::Media {
 }
 
 async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
-    let AddOptions { place: Place { node, path }, kind, role, force_format, yes } = options;
+    let AddOptions { place: Place { node, path }, kind, role, force_format, dry_run, yes } = options;
     let add = AddDevice { path, media: media(kind).into(), is_cache: role == Role::Cache, force_format };
+    if dry_run {
+        let ChangeDeviceReply { path, was_leaving, .. } = change(client, &node, Change::TryAdd(add)).await?;
+        return Ok(match was_leaving {
+            _ if as_json => {
+                json(json!({ "node": node, "device": path, "was_leaving": was_leaving, "dry_run": true }))
+            }
+            true => format!("dry run: device {path} would stay on node {node}"),
+            false => format!("dry run: device {path} would be formatted, and added to node {node}"),
+        });
+    }
     // Without force, the node names the content of a device that is not empty, and leaves it alone.
     let asks = force_format && !yes && io::stdin().is_terminal();
     let first = AddDevice { force_format: force_format && !asks, ..add.clone() };

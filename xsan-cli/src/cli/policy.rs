@@ -279,7 +279,12 @@ pub async fn run(client: &ControlClient, command: PolicyCommand, as_json: bool) 
             if as_json {
                 return Ok(json(RescheduledView::of(PlanView::of(&after, &plan.moves), &snapshots)));
             }
-            let object = format!("policy {name} with {}", count(before.volumes, "volume"));
+            let object = match (count(before.volumes, "volume"), before.stores) {
+                (volumes, 0) => format!("policy {name} with {volumes}"),
+                (volumes, stores) => {
+                    format!("policy {name} with {volumes} and {} of objects or files", count(stores, "store"))
+                }
+            };
             Ok(with_snapshots(
                 dry_run::describe(&object, [&before, &after].map(status_facts), &plan.moves),
                 &snapshots,
@@ -393,6 +398,7 @@ fn list(policies: &[PolicyStatus]) -> String {
             locality(policy.locality).to_owned(),
             show::limits(&policy.limits.unwrap_or_default()),
             status.volumes.to_string(),
+            status.stores.to_string(),
             cold::rule_of(&policy).unwrap_or_default(),
         ]
     });
@@ -404,6 +410,7 @@ fn list(policies: &[PolicyStatus]) -> String {
         Text("LOCALITY"),
         Text("LIMITS"),
         Number("VOLUMES"),
+        Number("STORES"),
         Text("COLD DATA"),
     ];
     table(&columns, rows)
@@ -440,6 +447,7 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
             },
         ),
         ("Volumes", status.volumes.to_string()),
+        ("Stores", format!("{} of objects or files", status.stores)),
     ]
 }
 

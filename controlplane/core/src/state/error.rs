@@ -295,8 +295,12 @@ pub enum StateError {
     QuotaNotFound { prefix: String },
     #[error("the quota of {prefix} allows {max} {what}, and this would make {needed}")]
     QuotaExceeded { prefix: String, what: &'static str, needed: u64, max: u64 },
-    #[error("the space of the quota of {prefix} is used up, and a new file system needs some")]
+    #[error(
+        "the space of the quota of {prefix} is used up, and a new file system or a snapshot of one needs some"
+    )]
     QuotaFull { prefix: String },
+    #[error("other file systems were created since the quotas were counted; try again")]
+    CountOutdated,
     #[error("mirror {name}: {problem}")]
     MirrorRefused { name: String, problem: String },
     #[error("mirror {name} is taking or copying a point, or has just changed its term")]
@@ -340,9 +344,9 @@ pub enum StateError {
     #[error("NVMe host {name} does not exist; xsan-cli nvme host list shows the hosts")]
     NvmeHostNotFound { name: String },
     #[error(
-        "NVMe host {name} still has exports: {count}, for example {example}; end them with xsan-cli nvme unexport"
+        "NVMe host {name} still has exports: {count}; xsan-cli nvme list shows them, and nvme unexport ends each"
     )]
-    NvmeHostInUse { name: String, count: usize, example: String },
+    NvmeHostInUse { name: String, count: usize },
     #[error("the command is invalid: {0}; check that all nodes run a supported release")]
     CommandInvalid(#[from] CommandError),
 }
@@ -380,7 +384,7 @@ impl StateError {
             | Self::ScheduleNotFound { .. } => Code::NotFound,
             Self::PeerTokenInvalid => Code::PeerTokenInvalid,
             Self::MirrorRefused { .. } => Code::MirrorRefused,
-            Self::MirrorBusy { .. } => Code::Busy,
+            Self::MirrorBusy { .. } | Self::CountOutdated => Code::Busy,
             Self::Standby { .. } => Code::Standby,
             Self::Mirrored { .. } => Code::Mirrored,
             Self::QuotaExceeded { .. } | Self::QuotaFull { .. } => Code::TenantFull,
@@ -469,6 +473,7 @@ impl StateError {
             Self::QuotaNotFound { prefix }
             | Self::QuotaExceeded { prefix, .. }
             | Self::QuotaFull { prefix } => format!("quota {prefix}"),
+            Self::CountOutdated => "file system".to_owned(),
             Self::PeerNotFound { name } => format!("peer {name}"),
             Self::MirrorNotFound { name } | Self::MirrorRefused { name, .. } | Self::MirrorBusy { name } => {
                 format!("mirror {name}")

@@ -153,13 +153,8 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let Some(host) = self.nvme.host_named(&remove.name) else { return Ok(Reply::Done) };
-        if let Some(first) = host.volumes.first() {
-            let example = self.map.volumes[&VolumeId(*first)].name.clone();
-            return Err(StateError::NvmeHostInUse {
-                name: host.name.clone(),
-                count: host.volumes.len(),
-                example,
-            });
+        if !host.volumes.is_empty() {
+            return Err(StateError::NvmeHostInUse { name: host.name.clone(), count: host.volumes.len() });
         }
         self.change_nvme(touched).hosts.retain(|host| host.name != remove.name);
         Ok(Reply::Done)

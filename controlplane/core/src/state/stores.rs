@@ -125,6 +125,11 @@ impl ClusterState {
             let exists = StateError::CatalogExists { what: kind.noun(), name: name.to_owned() };
             return if is_repeated { Ok(Reply::Done) } else { Err(exists) };
         }
+        if !self.catalog.quotas.is_empty()
+            && (1..=self.catalog.stores.len()).contains(&(add.stores_max as usize))
+        {
+            return Err(StateError::CountOutdated);
+        }
         let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
         self.policies.get(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
         self.add_store(

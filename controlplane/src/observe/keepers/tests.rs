@@ -367,7 +367,7 @@ fn fragments_may_use_what_their_move_frees_on_full_disks() {
 fn free_space_is_not_offered_on_hard_disks_that_are_missing() {
     let (_, state, _) = tiered_move(&[]);
     let usable = fit::usable_space(&survey(&state, &[]));
-    assert!(usable.iter().any(|one| one.layout == "2+1 fragments on hdd or other devices"), "{usable:?}");
+    assert!(usable.iter().any(|one| one.layout == "2+1 fragments on any devices"), "{usable:?}");
 }
 
 #[test]
@@ -384,6 +384,8 @@ fn remedies_name_missing_devices_and_full_stores() {
     assert!(remedy(&survey(&state, &[2, 3]), "COLD_UNAVAILABLE").starts_with("start the nodes"));
     let failed = with_stores(&state, |node, stores| stores[0].failed = node > 1);
     assert!(remedy(&survey(&failed, &[]), "COLD_UNAVAILABLE").starts_with("bring back"));
+    let one_failed = with_stores(&state, |node, stores| stores[0].failed = node == 3);
+    assert!(remedy(&survey(&one_failed, &[]), "GROUPS_DEGRADED").starts_with("all nodes run"));
     let mut filling = with_missing(&state, 1, vec![]);
     assert_eq!(remedy(&filling, "RESYNC"), "wait");
     for data in filling.answers.values_mut().flat_map(|answer| &mut answer.status.data) {

@@ -27,6 +27,11 @@ impl Fields {
             .map_err(|error| invalid(field, &format_args!("is wrong: {error}")))
     }
 
+    /// Returns a text, and leaves it for the action to read.
+    pub fn peek(&self, field: &str) -> Option<&str> {
+        self.0.get(field)?.as_str()
+    }
+
     pub fn or_default<T: DeserializeOwned + Default>(&mut self, field: &str) -> Result<T, Failure> {
         self.optional(field).map(Option::unwrap_or_default)
     }

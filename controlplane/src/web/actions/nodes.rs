@@ -5,6 +5,7 @@ use xsan_client::view::node::PlanView;
 use xsan_client::view::policy::media;
 use xsan_client::view::task::CancelledView;
 use xsan_client::view::value;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{self, ChangeDeviceRequest, NodePlan};
 
@@ -45,8 +46,13 @@ fn new_device(fields: &mut Fields) -> Result<proto::AddDevice, Failure> {
 pub(super) async fn add_device(mut action: Action) -> Outcome {
     let (node, is_cache) = (action.fields.text("node")?, action.fields.flag("is_cache")?);
     let add = proto::AddDevice { is_cache, ..new_device(&mut action.fields)? };
-    let request = ChangeDeviceRequest { node: node.clone(), change: Some(Change::Add(add)) };
-    let reply = change!(action, ChangeDevice, change_device, request);
+    // A node of an earlier release cannot examine a device without adding it.
+    if action.dry_run && action.caller.context.handle.state().feature_level() < FeatureLevel::REPLACEMENTS {
+        return Ok(json!({ "dry_run": true, "is_unchecked": true }));
+    }
+    let change = Some(if action.dry_run { Change::TryAdd(add) } else { Change::Add(add) });
+    let reply =
+        change!(action, ChangeDevice, change_device, ChangeDeviceRequest { node: node.clone(), change });
     Ok(
         json!({ "node": node, "device": reply.path, "was_leaving": reply.was_leaving, "memory": reply.memory }),
     )
@@ -57,7 +63,12 @@ async fn drain(mut action: Action, change: Change) -> Outcome {
     let node = action.fields.text("node")?;
     let request = ChangeDeviceRequest { node: node.clone(), change: Some(change) };
     let reply = plan!(action, ChangeDevice, change_device, request);
-    Ok(value(PlanView::of(&NodePlan { name: node, ..reply.plan.unwrap_or_default() }, action.dry_run)))
+    let mut view =
+        value(PlanView::of(&NodePlan { name: node, ..reply.plan.unwrap_or_default() }, action.dry_run));
+    if let Some(successor) = reply.successor {
+        view["media"] = successor.media.into();
+    }
+    Ok(view)
 }
 
 pub(super) async fn remove_device(mut action: Action) -> Outcome {

@@ -3,7 +3,6 @@
 use serde_json::json;
 use xsan_client::view::nvme::{ConnectView, ExportView};
 use xsan_client::view::value;
-use xsan_control_core::state::command::Command;
 use xsan_protocol::proto;
 
 use super::{Action, Outcome, change};
@@ -27,7 +26,6 @@ pub(super) async fn show_host(mut action: Action) -> Outcome {
 
 pub(super) async fn delete_host(mut action: Action) -> Outcome {
     let request = proto::DeleteNvmeHostRequest { name: action.own("name", "NVMe host")? };
-    action.try_out(&|_| Ok(Command::RemoveNvmeHost(request.clone())))?;
     change!(action, DeleteNvmeHost, delete_nvme_host, request.clone());
     Ok(json!({ "deleted": request.name }))
 }

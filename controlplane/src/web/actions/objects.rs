@@ -35,6 +35,16 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
         removes_access_policy: false,
     };
     let bucket = action.caller.bucket("ChangeBucket", &request.name).await?;
+    if action.dry_run {
+        bucket.usage().await?;
+        if request.is_public == Some(true)
+            && action.caller.context.handle.state().catalog().blocks_public_access
+        {
+            let problem =
+                "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
+            return Err(Failure::new(Code::InvalidArgument, format!("bucket {}: {problem}", request.name)));
+        }
+    }
     end_dry_run!(action);
     let audited = audit(&action, "ChangeBucket", format!("{request:?}")).await;
     let result = bucket.change(request).await;
@@ -63,6 +73,11 @@ pub(super) async fn delete_bucket(mut action: Action) -> Outcome {
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let (name, key) = (action.fields.text("bucket")?, action.fields.text("key")?);
     let bucket = action.caller.bucket("DeleteObject", &name).await?;
+    let (seen, present) = (action.fields.optional::<u64>("modified_unix_ms")?, bucket.info(&key).await?);
+    if seen.is_some_and(|seen| present.siblings.first().is_some_and(|newest| newest.modified_unix_ms != seen))
+    {
+        return Err(super::identities::replaced("object", &key));
+    }
     end_dry_run!(action);
     bucket.delete(&key, &[]).await?;
     Ok(json!({ "deleted": key }))

@@ -6,7 +6,6 @@ use xsan_client::view::policy::{self, PlanView, PolicyView};
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::value;
 use xsan_client::view::volume::durability;
-use xsan_control_core::state::command::{Command, DeletePolicy};
 use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::proto::{self, LimitsChange, PolicyChange, PolicyStatus, SnapshotRule, SnapshotRules};
 
@@ -63,7 +62,6 @@ fn read(fields: &mut Fields) -> Result<PolicyChange, Failure> {
 
 pub(super) async fn create(mut action: Action) -> Outcome {
     let request = read(&mut action.fields)?;
-    action.try_out(&|_| Ok(Command::CreatePolicy(request.clone())))?;
     let policy = Some(change!(action, CreatePolicy, create_policy, request));
     Ok(value(PolicyView::of(&PolicyStatus { policy, ..Default::default() })))
 }
@@ -74,7 +72,7 @@ pub(super) async fn set(mut action: Action) -> Outcome {
         plan!(action, PlanPolicyChange, plan_policy_change, wanted)
     } else {
         let request = proto::ApplyPolicyChangeRequest { change: Some(wanted), delete_snapshots: Vec::new() };
-        change!(action, ApplyPolicyChange, apply_policy_change, request)
+        plan!(action, ApplyPolicyChange, apply_policy_change, request)
     };
     let after = PolicyStatus { policy: reply.after, ..reply.before.unwrap_or_default() };
     Ok(value(RescheduledView::of(PlanView::of(&after, &reply.moves), &reply.snapshots)))
@@ -82,7 +80,6 @@ pub(super) async fn set(mut action: Action) -> Outcome {
 
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    action.try_out(&|_| Ok(Command::DeletePolicy(DeletePolicy { name: name.clone() })))?;
     change!(action, DeletePolicy, delete_policy, proto::DeletePolicyRequest { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }

@@ -3,27 +3,17 @@
 use serde_json::json;
 use xsan_client::view::mirror::{MirrorView, PeerView, ScheduleView};
 use xsan_client::view::value;
-use xsan_control_core::state::command::Command;
-use xsan_protocol::proto::backup_command::Step;
 use xsan_protocol::proto::change_mirror_request::Change;
-use xsan_protocol::proto::{self, BackupCommand, BackupScheduleName, ListBackupSchedulesReply};
+use xsan_protocol::proto::{self, BackupScheduleName, ListBackupSchedulesReply};
 
 use super::fields::Fields;
 use super::{Action, Outcome, change, plan};
-use crate::clock::unix_ms;
 use crate::web::caller::Failure;
 
 /// The defaults of `xsan-cli backup schedule create`.
 const EVERY_MS: u64 = 86_400_000;
 const LATE_MARGIN_MS: u64 = 600_000;
 const CHAIN_MAX: u32 = 30;
-
-fn try_step(action: &mut Action, name: &str, step: &Step) -> Result<(), Failure> {
-    action.try_out(&|_| {
-        let command = BackupCommand { name: name.to_owned(), unix_ms: unix_ms(), step: Some(step.clone()) };
-        Ok(Command::ChangeBackup(command.into()))
-    })
-}
 
 fn schedule(reply: &ListBackupSchedulesReply) -> Outcome {
     Ok(value(reply.schedules.first().map(|one| ScheduleView::of(one, reply.unix_ms))))
@@ -33,7 +23,7 @@ pub(super) async fn create_schedule(mut action: Action) -> Outcome {
     let fields = &mut action.fields;
     let (name, every_ms) = (fields.text("name")?, fields.optional::<u64>("every_ms")?.unwrap_or(EVERY_MS));
     let plan = proto::BackupPlan {
-        name: name.clone(),
+        name,
         volumes: fields.or_default("volumes")?,
         repository: fields.text("repository")?,
         node: fields.or_default("node")?,
@@ -51,19 +41,16 @@ pub(super) async fn create_schedule(mut action: Action) -> Outcome {
         passphrase: fields.or_default("passphrase")?,
     };
     let request = proto::SetBackupScheduleRequest { plan: Some(plan), replaces: false };
-    try_step(&mut action, &name, &Step::Set(request.clone()))?;
     schedule(&change!(action, SetBackupSchedule, set_backup_schedule, request))
 }
 
 pub(super) async fn run_schedule(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    try_step(&mut action, &name, &Step::RunNow(true))?;
     schedule(&change!(action, RunBackupSchedule, run_backup_schedule, BackupScheduleName { name }))
 }
 
 pub(super) async fn delete_schedule(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    try_step(&mut action, &name, &Step::Delete(true))?;
     change!(action, DeleteBackupSchedule, delete_backup_schedule, BackupScheduleName { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }

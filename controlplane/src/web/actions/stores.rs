@@ -5,27 +5,15 @@ use xsan_client::view::bucket::{BucketView, ObjectStoreView, PlanView};
 use xsan_client::view::file_system::{FileSnapshotView, FileSystemView};
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::value;
-use xsan_control_core::state::command::{AddBucket, AddFileSystem, Command, NewFileSnapshot};
-use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, FileSnapshotName, StoreKind};
 
 use super::{Action, Outcome, change, plan};
-use crate::clock::unix_ms;
 use crate::web::caller::Failure;
 
 pub(super) async fn create_bucket(mut action: Action) -> Outcome {
     let (name, policy) = (action.own("name", "bucket")?, action.fields.or_default("policy")?);
     let request = proto::CreateBucketRequest { name, policy, ..Default::default() };
-    let default_replica_count = u32::from(action.caller.context.default_replica_count);
-    action.try_out(&|_| {
-        Ok(Command::AddBucket(AddBucket {
-            bucket: Some(request.clone()),
-            created_unix_ms: unix_ms(),
-            request: random::number(),
-            default_replica_count,
-        }))
-    })?;
     Ok(value(BucketView::of(&change!(action, CreateBucket, create_bucket, request))))
 }
 
@@ -47,15 +35,6 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
 pub(super) async fn create_file_system(mut action: Action) -> Outcome {
     let (name, policy) = (action.own("name", "file system")?, action.fields.or_default("policy")?);
     let request = proto::CreateFileSystemRequest { name, policy, ..Default::default() };
-    let default_replica_count = u32::from(action.caller.context.default_replica_count);
-    action.try_out(&|_| {
-        Ok(Command::AddFileSystem(AddFileSystem {
-            file_system: Some(request.clone()),
-            created_unix_ms: unix_ms(),
-            request: random::number(),
-            default_replica_count,
-        }))
-    })?;
     Ok(value(FileSystemView::of(&change!(action, CreateFileSystem, create_file_system, request))))
 }
 
@@ -65,28 +44,18 @@ pub(super) async fn delete_file_system(mut action: Action) -> Outcome {
     let store =
         state.catalog().file_system(&name).filter(|store| !store.is_snapshot()).ok_or_else(missing)?.id;
     let request = proto::DeleteFileSystemRequest { store, force: false };
-    action.try_out(&|_| Ok(Command::RemoveFileSystem(request)))?;
     change!(action, DeleteFileSystem, delete_file_system, request);
     Ok(json!({ "deleted": name }))
 }
 
 pub(super) async fn create_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "file system")?;
-    action.try_out(&|_| {
-        Ok(Command::BeginFileSnapshot(NewFileSnapshot {
-            name: name.clone(),
-            created_unix_ms: unix_ms(),
-            request: random::number(),
-            is_scheduled: false,
-        }))
-    })?;
     let request = FileSnapshotName { name, force: false };
     Ok(value(FileSnapshotView::of(&change!(action, CreateFileSnapshot, create_file_snapshot, request))))
 }
 
 pub(super) async fn delete_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "file system")?;
-    action.try_out(&|state| Ok(Command::RemoveFileSnapshot(state.file_snapshot(&name)?.known())))?;
     let request = FileSnapshotName { name: name.clone(), force: false };
     change!(action, DeleteFileSnapshot, delete_file_snapshot, request);
     Ok(json!({ "deleted": name }))
@@ -94,7 +63,6 @@ pub(super) async fn delete_snapshot(mut action: Action) -> Outcome {
 
 pub(super) async fn roll_back(mut action: Action) -> Outcome {
     let name = action.own("snapshot", "file system")?;
-    action.try_out(&|state| Ok(Command::RollBackFileSystem(state.file_snapshot(&name)?.known())))?;
     let request = FileSnapshotName { name, force: false };
     Ok(value(FileSystemView::of(&change!(action, RollBackFileSystem, roll_back_file_system, request))))
 }

@@ -4,7 +4,6 @@ use serde_json::json;
 use xsan_client::view::bucket::NewKeyView;
 use xsan_client::view::quota::TenantQuotaView;
 use xsan_client::view::value;
-use xsan_control_core::state::command::Command;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, Rights, Role};
 use xsan_protocol::roster::UID_DEFAULT;
@@ -69,8 +68,7 @@ pub(super) async fn set_quota(mut action: Action) -> Outcome {
 }
 
 pub(super) async fn delete_quota(mut action: Action) -> Outcome {
-    let request = proto::DeleteTenantQuotaRequest { prefix: action.fields.text("name")? };
-    action.try_out(&|_| Ok(Command::RemoveQuota(request.clone())))?;
+    let request = proto::DeleteTenantQuotaRequest { prefix: action.fields.text("prefix")? };
     change!(action, DeleteTenantQuota, delete_tenant_quota, request.clone());
     Ok(json!({ "deleted": request.prefix }))
 }

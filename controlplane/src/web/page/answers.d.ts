@@ -102,6 +102,7 @@ type Policy = Cold &
     encrypted: boolean;
     built_in: boolean;
     volumes: number;
+    stores: number;
     limits: Limits;
     snapshots: { every_ms: number; keep: number }[];
   };

@@ -22,6 +22,15 @@ export function takeTicket() {
   history.replaceState(null, '', `#${view ?? 'overview'}`);
 }
 
+/**
+ * Goes to a view on the page of another node. The ticket goes along only over TLS.
+ * @type {(page: string, hash: string) => void}
+ */
+export const continueAt = (page, hash) =>
+  location.assign(
+    ticket() && page.startsWith('https://') ? `${page}#ticket=${ticket()}&${hash.slice(1)}` : page + hash,
+  );
+
 /** Makes the view ask for its sources again at once. */
 export const refresh = () => dispatchEvent(new Event('changed'));
 

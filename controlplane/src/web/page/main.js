@@ -1,6 +1,6 @@
 // Chooses the view from the address, and keeps its sources fresh while the tab is visible.
 
-import { forgetTicket, get, isTenant, refusal, session, takeTicket, ticket } from './api.js';
+import { continueAt, forgetTicket, get, isTenant, refusal, session, takeTicket, ticket } from './api.js';
 import { timeOfDay } from './format.js';
 import { access } from './views/access.js';
 import { audit } from './views/audit.js';
@@ -41,6 +41,7 @@ const CREDENTIALS_NEEDED = 130;
 // The pause between two answers. A slow answer makes it longer, so that open pages leave a node time.
 const PAUSE_MS = 2000;
 const PAUSE_FACTOR = 2;
+const OTHER_PAGES_MAX = 2;
 
 const main = byId('view');
 /** Ends the requests of the present view. */
@@ -87,12 +88,23 @@ function showSession() {
   );
 }
 
+/** @param {Status} status */
+const otherPages = ({ nodes, leader }) =>
+  nodes
+    .filter(({ name, state, page }) => page && (state === 'up' || !leader) && name !== session.node)
+    .slice(0, OTHER_PAGES_MAX)
+    .map(({ name, page }) => [
+      ' ',
+      h('button', { onclick: () => continueAt(`${page}`, location.hash) }, `Go on at ${name}`),
+    ]);
+
 /** @param {Refusal} [error] */
 function showStatus(error) {
-  show(
-    byId('stale'),
-    error && [`The ${error.message}; ${error.remedy}.`, last && ` This is the state of ${timeOfDay(last.unixMs)}.`],
-  );
+  const isCutOff = last != null && !last.status.leader;
+  const notice = error
+    ? [`The ${error.message}; ${error.remedy}.`, last && ` This is the state of ${timeOfDay(last.unixMs)}.`]
+    : isCutOff && `Node ${session.node} reaches no leader. The other nodes and their clients may be fine.`;
+  show(byId('stale'), notice && [notice, last && otherPages(last.status)]);
   document.body.classList.toggle('is-stale', Boolean(error));
   if (!last) return;
   last.status.isStale = Boolean(error);

@@ -20,6 +20,8 @@ use crate::web::caller::{Caller, Failure, Query, call};
 
 const LSBLK_WAIT: Duration = Duration::from_secs(10);
 const LSBLK_COLUMNS: &str = "--output=NAME,TYPE,SIZE,RO,ROTA,FSTYPE,PTTYPE,MOUNTPOINT,MODEL,SERIAL";
+/// `lsblk` calls these disks too. They are in memory, or volumes of a storage system that a guest may own.
+const VIRTUAL: [&str; 6] = ["/dev/zram", "/dev/nbd", "/dev/ublk", "/dev/zd", "/dev/rbd", "/dev/drbd"];
 
 pub async fn devices(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let status = call!(caller, GetNode, get_node, proto::GetNodeRequest { name });
@@ -43,23 +45,27 @@ async fn lsblk() -> io::Result<Value> {
         .map_err(|_| io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }
 
+/// Reads a number or a flag. Before util-linux 2.33, both are texts.
+fn number(field: &Value) -> Option<u64> {
+    field.as_u64().or(field.as_bool().map(u64::from)).or_else(|| field.as_str()?.parse().ok())
+}
+
 /// Selects the writable disks without partitions, holders or known content. `device add` checks the content itself.
 fn unused(listed: &Value, used: &[PathBuf]) -> Value {
     let is_unused = |disk: &&Value| {
         let path = disk["name"].as_str().unwrap_or_default();
         disk["type"] == "disk"
-            && disk["ro"] == false
-            && disk["size"].as_u64() > Some(0)
+            && number(&disk["ro"]) == Some(0)
+            && number(&disk["size"]) > Some(0)
             && ["children", "fstype", "pttype", "mountpoint"].iter().all(|field| disk[field].is_null())
-            // These are in memory, or may be volumes of the cluster itself.
-            && !["/dev/zram", "/dev/nbd", "/dev/ublk"].iter().any(|start| path.starts_with(start))
+            && !VIRTUAL.iter().any(|start| path.starts_with(start))
             && !disk["model"].as_str().is_some_and(|model| model.starts_with("XSAN"))
             && !used.contains(&PathBuf::from(path))
     };
     let view = |disk: &Value| {
-        let media = if disk["rota"] == true { "hdd" } else { "ssd" };
+        let media = if number(&disk["rota"]) == Some(1) { "hdd" } else { "ssd" };
         json!({
-            "path": disk["name"], "size_bytes": disk["size"], "media": media,
+            "path": disk["name"], "size_bytes": number(&disk["size"]), "media": media,
             "model": disk["model"], "serial": disk["serial"],
         })
     };
@@ -95,9 +101,12 @@ mod tests {
             disk("/dev/sdc", "ro", json!(true)),
             disk("/dev/sdd", "rota", json!(true)),
             disk("/dev/nbd0", "rota", json!(false)),
+            disk("/dev/zd16", "rota", json!(false)),
             disk("/dev/sde", "rota", json!(true)),
         ]});
         let offered = json!({ "path": "/dev/sde", "size_bytes": 1 << 30, "media": "hdd", "model": null, "serial": null });
         assert_eq!(unused(&listed, &["/dev/sdd".into()]), json!([offered]));
+        let old = json!({ "name": "/dev/sde", "type": "disk", "ro": "0", "rota": "1", "size": "1073741824" });
+        assert_eq!(unused(&json!({ "blockdevices": [old] }), &[]), json!([offered]));
     }
 }

@@ -27,6 +27,7 @@ use super::survey::{Found, twin_of};
 use super::{Capacity, DeviceSet};
 use crate::disk::device::DeviceError;
 use crate::disk::region::Region;
+use crate::io::Device;
 use crate::shard::Message;
 use crate::shard::boot::{BootError, hello};
 use crate::shard::mailbox::Inbox;
@@ -76,6 +77,10 @@ pub(super) fn refused<T>(path: &Path, code: Code, content: impl Into<String>) ->
     Err(BootError::Foreign { path: path.to_owned(), content: content.into(), code })
 }
 
+fn reply(path: &Path, was_leaving: bool) -> proto::ChangeDeviceReply {
+    proto::ChangeDeviceReply { path: path.display().to_string(), was_leaving, ..Default::default() }
+}
+
 impl DeviceManager {
     /// Carries out commands until the process ends.
     pub fn run(mut self, commands: &Receiver<DeviceCommand>) {
@@ -95,7 +100,7 @@ impl DeviceManager {
             };
             let result = match command {
                 DeviceCommand::Change { request_id, change } => {
-                    if !matches!(change, Change::Remove(_)) {
+                    if !matches!(change, Change::Remove(_) | Change::TryAdd(_)) {
                         keys_due = Instant::now();
                     }
                     self.answer(request_id, change);
@@ -131,6 +136,7 @@ impl DeviceManager {
     fn answer(&mut self, request_id: u64, change: Change) {
         let result = match change {
             Change::Add(add) => self.add(&add),
+            Change::TryAdd(add) => self.try_add(&proto::AddDevice { force_format: false, ..add }),
             Change::Remove(remove) => self.remove(&remove),
             Change::Replace(replace) => self.replace(replace),
             Change::Keep(path) if self.listed_as(&path).is_none() => {
@@ -203,7 +209,7 @@ impl DeviceManager {
     }
 
     /// Opens a device that the node does not list, and refuses one that must not be formatted.
-    pub(super) fn examine(&self, add: &proto::AddDevice) -> Result<(Listed, Found), BootError> {
+    fn examine(&self, add: &proto::AddDevice) -> Result<(Listed, Found), BootError> {
         let given = Path::new(&add.path);
         if !given.is_absolute() {
             return refused(given, Code::InvalidArgument, "is not an absolute path; begin it with /");
@@ -241,27 +247,50 @@ impl DeviceManager {
             return Err(twin_of(&listed.path, other, Code::InvalidArgument));
         }
         if found.superblock.is_some() {
-            let content = "holds data of this node; to use that, stop the node, and list the device in devices.json \
-                           of its data directory under \"added\" and not under \"removed\"";
+            let content = "holds data of this node. If health reports no lost or unavailable data, erase it with \
+                           device add --force-format. To use its data instead, stop the node, and list the device in \
+                           devices.json of its data directory under \"added\" and not under \"removed\"";
             return refused(&listed.path, Code::DeviceInUse, content);
         }
         Ok((listed, found))
     }
 
+    /// The listed name of a device whose addition cancels its removal. Refuses any other listed device.
+    fn leaving_as(&self, path: &str) -> Result<Option<PathBuf>, BootError> {
+        match self.listed_as(path) {
+            Some(path) if !self.set.changes.leaving.contains(&path) => refused(
+                &path,
+                Code::InvalidArgument,
+                "the node has this device already; to format it again, remove it first",
+            ),
+            leaving => Ok(leaving),
+        }
+    }
+
+    fn try_add(&self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+        Ok(match self.leaving_as(&add.path)? {
+            Some(path) => reply(&path, true),
+            None => reply(&self.check_new(add)?.0, false),
+        })
+    }
+
+    /// Makes the checks of `add`, and changes nothing. Returns the path, the media and the size of the device.
+    pub(super) fn check_new(&self, add: &proto::AddDevice) -> Result<(PathBuf, Media, u64), BootError> {
+        let given = Path::new(&add.path);
+        if self.set.is_own_file(given) && !given.exists() {
+            // `examine` would create it.
+            return Ok((given.to_owned(), Media::Ssd, self.set.config.dataplane.file_size));
+        }
+        let (listed, found) = self.examine(add)?;
+        if !add.is_cache {
+            self.set.check_memory(&found.file)?;
+            self.set.key_for_format(&mut None, &listed.path)?;
+        }
+        Ok((listed.path, listed.media, found.file.size_bytes()))
+    }
+
     pub(super) fn add(&mut self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
-        let reply = |path: &Path, was_leaving| proto::ChangeDeviceReply {
-            path: path.display().to_string(),
-            was_leaving,
-            ..Default::default()
-        };
-        if let Some(path) = self.listed_as(&add.path) {
-            if !self.set.changes.leaving.contains(&path) {
-                return refused(
-                    &path,
-                    Code::InvalidArgument,
-                    "the node has this device already; to format it again, remove it first",
-                );
-            }
+        if let Some(path) = self.leaving_as(&add.path)? {
             self.change_list(|changes| changes.leaving.retain(|other| *other != path))?;
             self.publish();
             return Ok(reply(&path, true));
@@ -342,7 +371,7 @@ impl DeviceManager {
         let Some(path) = self.listed_as(&remove.path) else {
             return refused(Path::new(&remove.path), Code::DeviceNotFound, Code::DeviceNotFound.what());
         };
-        let reply = proto::ChangeDeviceReply { path: path.display().to_string(), ..Default::default() };
+        let reply = reply(&path, false);
         if let Some(index) = self.set.caches.iter().position(|cache| cache.path() == path) {
             return self.remove_cache(index, remove.dry_run).map(|()| reply);
         }

@@ -9,7 +9,6 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, AddDevice, ChangeDeviceReply, RemoveDevice, ReplaceDevice};
 
 use super::changes::{DeviceManager, refused};
-use crate::io::Device;
 use crate::shard::boot::BootError;
 
 /// Journal and records take about this part of a device, as a divisor. Only the format knows the exact capacity.
@@ -55,12 +54,11 @@ impl DeviceManager {
                 ),
             };
         }
-        let (listed, found) = self.examine(new)?;
-        self.set.check_memory(&found.file)?;
+        let (path, media, size_bytes) = self.check_new(new)?;
         Ok(proto::Store {
-            capacity_bytes: found.file.size_bytes() - found.file.size_bytes() / OVERHEAD_PART,
-            device: listed.path.display().to_string(),
-            media: if listed.media == Media::Hdd { "hdd" } else { "ssd" }.to_owned(),
+            capacity_bytes: size_bytes - size_bytes / OVERHEAD_PART,
+            device: path.display().to_string(),
+            media: if media == Media::Hdd { "hdd" } else { "ssd" }.to_owned(),
             encrypted: self.set.config.storage.key_command.is_some(),
             ..proto::Store::default()
         })

@@ -131,9 +131,10 @@ impl Returns {
         answer
     }
 
-    fn is_disconnected(&mut self, file: &Arc<FileDevice>) -> bool {
+    /// `None`: the disk has not answered yet.
+    fn is_disconnected(&mut self, file: &Arc<FileDevice>) -> Option<bool> {
         let own = Arc::clone(file);
-        self.ask(Disk::Open(Arc::as_ptr(file).addr()), move || read_id(&own)) == Ok(None)
+        self.ask(Disk::Open(Arc::as_ptr(file).addr()), move || read_id(&own)).ok().map(|id| id.is_none())
     }
 
     fn is_at(&mut self, path: &Path, id: StoreId) -> bool {
@@ -159,7 +160,8 @@ impl Returns {
     fn maybe_release(&mut self, manager: &mut DeviceManager, store: StoreId) {
         let Some(index) = manager.set.capacities.iter().position(|one| one.id == Some(store)) else { return };
         let Capacity { listed, shard, regions, .. } = &manager.set.capacities[index];
-        let Some(lost) = regions.iter().position(|region| self.is_disconnected(region.file())) else {
+        let Some(lost) = regions.iter().position(|region| self.is_disconnected(region.file()) == Some(true))
+        else {
             return;
         };
         let problem = match lost {
@@ -186,7 +188,8 @@ impl Returns {
     /// A cache device stays open until it is back, because idle stores may still have their journals on it.
     fn maybe_restore_cache(&mut self, manager: &mut DeviceManager, index: usize) {
         let cache = &mut manager.set.caches[index];
-        let is_disconnected = cache.file.as_ref().is_ok_and(|file| self.is_disconnected(file));
+        let is_disconnected =
+            cache.file.as_ref().is_ok_and(|file| self.is_disconnected(file).unwrap_or(cache.is_disconnected));
         if std::mem::replace(&mut cache.is_disconnected, is_disconnected) != is_disconnected {
             self.refused.clear();
             manager.publish();
@@ -212,7 +215,8 @@ impl Returns {
             return;
         }
         let restored = manager.plan_return(index, id).and_then(|plan| {
-            if plan.journal.as_ref().is_some_and(|journal| self.is_disconnected(journal.file())) {
+            let was_disconnected = manager.set.caches.iter().any(|cache| cache.is_disconnected);
+            if plan.journal.as_ref().is_some_and(|journal| self.is_disconnected(journal.file()).unwrap_or(was_disconnected)) {
                 return lacks_journal(&last);
             }
             let returns = self.returns.entry(id).or_default();

@@ -33,6 +33,7 @@ fn add_file_system(name: &str) -> Command {
         created_unix_ms: 1,
         request: 79,
         default_replica_count: 3,
+        stores_max: 0,
     })
 }
 

@@ -71,6 +71,15 @@ fn make_volumes(browser: &Browser, cluster: &Cluster) {
     browser.wait_text(".tree", "web-1").unwrap();
     prepare(browser, "Delete: base@first", &[]);
     browser.wait_text(DIALOG, "would be refused").and_then(|()| browser.click("Cancel")).unwrap();
+
+    cluster.run("snapshot create base@again").unwrap();
+    prepare(browser, "Delete: base@again", &[]);
+    cluster
+        .run("snapshot delete base@again --yes")
+        .and_then(|_| cluster.run("snapshot create base@again"))
+        .unwrap();
+    confirm(browser, "no longer the one");
+    browser.click("Cancel").and_then(|()| cluster.run("snapshot delete base@again --yes")).unwrap();
 }
 
 fn make_tenant(browser: &Browser, cluster: &Cluster) {

@@ -34,12 +34,11 @@ export function openDialog(title, content, submit) {
   return form;
 }
 
-/** @param {{ refusal?: Refusal, is_tried?: boolean }} answer */
+/** @param {{ refusal?: Refusal, is_unchecked?: boolean }} answer */
 function verdict(answer) {
   if (answer.refusal)
     return [h('p', { class: 'outcome error' }, 'Dry run: it would be refused.'), failure(answer.refusal)];
-  if (answer.is_tried === false)
-    return h('p', { class: 'outcome' }, 'Dry run: you may ask for this. The cluster checks the rest when you confirm.');
+  if (answer.is_unchecked) return note('This has no dry run until the upgrade of the cluster is finished.');
   return h('p', { class: 'outcome good' }, 'Dry run: it would be accepted.');
 }
 
@@ -77,11 +76,19 @@ function ask(action, question) {
   const [trial, command] = [h('div', { class: 'trial', role: 'status' }), h('div')];
   const submit = h('button', { class: `main ${question.isDangerous ? 'error' : ''}` }, question.verb);
   const form = openDialog(title, [text && h('p', {}, text), inputs(fields), command, trial], submit);
+  /**
+   * The things that `given` has named at the first dry run. The node refuses to change their successors.
+   * @type {object | undefined}
+   */
+  let identities;
   /** @param {boolean} dry_run */
   const send = async (dry_run) => {
     const { values, error } = read(form, fields);
     if (error) throw error;
-    return post({ action, ...given, ...values, dry_run });
+    const answer = await post({ action, ...given, ...values, dry_run, identities });
+    if (dry_run)
+      identities ??= Object.fromEntries(Object.entries(answer.identities).filter(([field]) => given?.[field]));
+    return answer;
   };
   // Each edit begins a round. The answer for an earlier one is dropped.
   let round = 0;
@@ -101,7 +108,7 @@ function ask(action, question) {
     const { texts, flags, isComplete } = read(form, fields);
     const isUnchanged = fields.length > 0 && fields.every((field) => field.present != null) && !flags.length;
     round += 1;
-    submit.disabled = isUnchanged || Boolean(plan);
+    submit.disabled = isUnchanged || Boolean(plan || question.isDangerous);
     if (isUnchanged) {
       show(command);
       return show(trial, note('A dry run follows when you change a field.'));
@@ -156,13 +163,13 @@ export const button = (action, label, question) =>
 
 /**
  * @param {string} action
- * @param {{ noun: string, name: string, command: string, text: string, next?: string }} target `command` precedes `delete`.
+ * @param {{ noun: string, name: string, field?: string, command: string, text: string, next?: string }} target `command` precedes `delete`.
  */
-export const deleteButton = (action, { noun, name, command, text, next }) =>
+export const deleteButton = (action, { noun, name, field = 'name', command, text, next }) =>
   button(action, ['Delete', name], () => ({
     title: `Delete ${noun} ${name}?`,
     text,
-    given: { name },
+    given: { [field]: name },
     command: () => [...command.split(' '), 'delete', name],
     verb: `Delete ${noun}`,
     isDangerous: true,

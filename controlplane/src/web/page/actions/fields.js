@@ -134,7 +134,7 @@ export function read(form, fields) {
   for (const field of fields) {
     const { name, type, parse } = field;
     const typed = type === 'checkbox' ? `${data.has(name)}` : `${data.get(name) ?? ''}`;
-    const text = type === 'password' ? typed : typed.trim();
+    const text = typed.trim();
     const isEmpty = !text || text === field.start;
     all.texts[name] = isEmpty ? name.toUpperCase() : text;
     if (isEmpty && field.isRequired) all.isComplete = false;

@@ -50,7 +50,7 @@ export function writePath(volume, { node, writes, stages: { limit, network, repl
       'ol',
       { class: 'path' },
       box(guests ?? 'Client', `${rate(writes.per_second)} writes/s`, note(`${bytes(writes.bytes_per_second)}/s now`)),
-      timed('Gateway', limit, "for the volume's limits"),
+      timed('Gateway', limit, 'for limits and quotas'),
       timed('Network', network, 'to the primary and back'),
       timed(count(volume.replica_count, 'replica'), replicas, 'until the last one has it'),
       box(

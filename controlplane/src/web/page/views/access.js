@@ -2,7 +2,7 @@
 
 import { button, deleteButton } from '../actions/dialog.js';
 import { checkbox, countLimit, nameList, newName, sizeLimit, wholeNumber } from '../actions/fields.js';
-import { session } from '../api.js';
+import { get, session } from '../api.js';
 import { bytes, list, rate, shell, time } from '../format.js';
 import { table } from '../lists.js';
 import { badge, copyable, facts, h, heading, meter, note, section, title } from '../widgets.js';
@@ -87,6 +87,29 @@ const USE = [
 ];
 
 /** @param {Quota} quota */
+const rates = ({ iops_max, rate_max }) =>
+  list([iops_max != null && `${rate(iops_max)} operations/s`, rate_max != null && `${bytes(rate_max)}/s`]);
+
+/** @param {Quota} quota */
+function quotaState({ is_full, used_bytes, names, names_max, provisioned_bytes, provisioned_bytes_max }) {
+  if (is_full) return badge('full');
+  if (names >= (names_max ?? Infinity) || provisioned_bytes >= (provisioned_bytes_max ?? Infinity))
+    return badge('at a limit', 'warning');
+  return badge(used_bytes == null ? 'unknown' : 'ok');
+}
+
+/** @type {(quota: Quota) => [string, Content]} */
+export const quotaFact = (quota) => [
+  `Quota ${quota.prefix}`,
+  quota.is_full
+    ? h('span', { class: 'outcome error' }, `Its ${bytes(quota.used_bytes_max)} are used up, so writes fail.`)
+    : (list([
+        quota.used_bytes_max != null && `${bytes(quota.used_bytes)} of ${bytes(quota.used_bytes_max)} used`,
+        rates(quota),
+      ]) ?? 'no limit for writes'),
+];
+
+/** @param {Quota} quota */
 function quotaPlan(quota) {
   const warnings = [
     quota.is_full && 'The tenant has used this quota up already, so all its writes will fail.',
@@ -101,13 +124,29 @@ function quotaPlan(quota) {
   ];
 }
 
+/**
+ * The fields of a new quota all read "off". For an existing one, that would hide the limits that stay.
+ * @type {(quotas: Quota[]) => Field}
+ */
+const newPrefix = (quotas) => ({
+  name: 'prefix',
+  label: 'Prefix',
+  hint: 'web-',
+  isRequired: true,
+  parse(text) {
+    if (quotas.some(({ prefix }) => prefix === text))
+      throw new Error('has a quota already; choose "Change" in its row');
+    return text;
+  },
+});
+
 /** @param {Quota} [quota] */
 const setQuota = (quota) =>
-  button('set_quota', quota ? ['Change', quota.prefix] : 'Set quota', () => ({
+  button('set_quota', quota ? ['Change', quota.prefix] : 'Set quota', async () => ({
     title: quota ? `Change the quota of ${quota.prefix}` : 'Set a quota',
     text: 'It covers the volumes, snapshots, buckets and file systems whose names begin with the prefix.',
     fields: [
-      ...(quota ? [] : [{ name: 'prefix', label: 'Prefix', hint: 'web-', isRequired: true }]),
+      ...(quota ? [] : [newPrefix(await get('quotas'))]),
       sizeLimit('used', 'Used space', quota?.used_bytes_max),
       sizeLimit('provisioned', 'Sizes of the volumes', quota?.provisioned_bytes_max),
       countLimit('names', 'Number of names', quota?.names_max),
@@ -133,14 +172,9 @@ export const quotaSection = (quotas) =>
           (row) => [row.prefix, row.overlaps.length > 0 && note(`overlaps with ${list(row.overlaps)}`)],
           'long',
         ],
-        ['State', (row) => badge(row.is_full ? 'full' : row.used_bytes == null ? 'unknown' : 'ok')],
+        ['State', quotaState],
         ...USE,
-        [
-          'Limits',
-          ({ iops_max, rate_max }) =>
-            list([iops_max != null && `${rate(iops_max)} operations/s`, rate_max != null && `${bytes(rate_max)}/s`]),
-          'long',
-        ],
+        ['Limits', rates, 'long'],
         [
           'Actions',
           (row) => [
@@ -148,6 +182,7 @@ export const quotaSection = (quotas) =>
             deleteButton('delete_quota', {
               noun: 'quota',
               name: row.prefix,
+              field: 'prefix',
               command: 'quota',
               text: 'Its limits end, and the data stays.',
             }),

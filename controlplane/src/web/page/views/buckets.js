@@ -14,7 +14,7 @@ const FIGURES = [
   ['Objects', (row) => rate(row.object_count), 'number'],
   ['Size', (row) => bytes(row.size_bytes), 'number'],
   ['Earlier versions', (row) => (row.versioning === 'off' ? 'off' : bytes(row.earlier_bytes)), 'number'],
-  ['Quota', (row) => (row.quota_bytes || row.size_bytes == null ? bytes(row.quota_bytes) : 'none'), 'number'],
+  ['Own quota', (row) => (row.quota_bytes || row.size_bytes == null ? bytes(row.quota_bytes) : 'none'), 'number'],
   ['Replicas', (row) => row.replica_count, 'number'],
   ['Policy', (row) => [row.policy, row.moving_to && `; moves to ${row.moving_to}`]],
   ['Object store', (row) => `${row.store} at ${row.node ?? 'no node'}`, 'long'],

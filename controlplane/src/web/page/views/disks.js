@@ -3,11 +3,11 @@
 import { button } from '../actions/dialog.js';
 import { checkbox } from '../actions/fields.js';
 import { nodePlan } from '../actions/plans.js';
-import { may, session, ticket } from '../api.js';
+import { continueAt, may, session } from '../api.js';
 import { bytes, count, latency, list } from '../format.js';
 import { table } from '../lists.js';
 import { storeState } from '../pictures/racks.js';
-import { badge, h, hashOf, heading, meter, note, section } from '../widgets.js';
+import { badge, facts, h, hashOf, heading, meter, note, section } from '../widgets.js';
 
 const DETECTED = 'as the kernel reports it';
 
@@ -56,7 +56,16 @@ function buttons(node, device, unused) {
           fields: newDisk(unused),
           given: { node, old },
           command: ({ path }) => ['device', 'replace', node, old, path],
-          plan,
+          /** @param {NodePlan & { media: string }} answer */
+          plan: (answer) => [
+            facts([
+              [
+                'New disk',
+                answer.media === device.media ? answer.media : `${answer.media}, but the old one is ${device.media}`,
+              ],
+            ]),
+            plan(answer),
+          ],
           done: 'The replacement has begun. "Tasks" shows its progress.',
         })),
     button('remove_device', ['Remove', old], () => ({
@@ -71,12 +80,16 @@ function buttons(node, device, unused) {
   ];
 }
 
+/** @param {string} path A long one breaks after its slashes. */
+const pathOf = (path) => path.split(/(?<=\/)/).map((part) => [part, h('wbr')]);
+
 /** @param {Device} device */
 function state(device) {
   const own = device.role === 'capacity' ? storeState(device) : device.problem ? 'failed' : 'ok';
   const warnings = device.disk?.warnings ?? [];
   return [
     badge(own === 'ok' && warnings.length ? 'failing' : own),
+    device.disk?.problem && [' ', badge('health unknown', device.disk.model ? 'warning' : 'info')],
     device.disk?.is_too_hot && [' ', badge('too hot', 'warning')],
   ];
 }
@@ -85,12 +98,15 @@ function state(device) {
 function condition(device) {
   const { wear_percent, celsius, media_errors, problem, warnings = [] } = device.disk ?? {};
   const checksums = device.role === 'capacity' ? device.checksum_errors : null;
-  const figures = list([
+  const reported = list([
     wear_percent != null && `${wear_percent} % worn`,
     celsius != null && `${celsius} °C`,
     media_errors != null && count(media_errors, 'media error'),
-    checksums != null && count(checksums, 'checksum error'),
+  ]);
+  const figures = list([
     problem,
+    reported && (problem ? `last report: ${reported}` : reported),
+    checksums != null && count(checksums, 'checksum error'),
   ]);
   const alarms = [device.problem, ...warnings].filter(Boolean);
   return alarms.length ? [alarms.map((text) => h('p', { class: 'outcome warning' }, text)), figures] : figures;
@@ -100,7 +116,7 @@ function condition(device) {
 function unusedDisks({ name, page }, unused) {
   if (name !== session.node) {
     if (!page?.startsWith('https://')) return note('They are unknown while the node serves no page.');
-    const onclick = () => location.assign(`${page}#ticket=${ticket()}&${hashOf('node', name).slice(1)}`);
+    const onclick = () => continueAt(page, hashOf('node', name));
     return [
       note('Each node finds the disks of its own host.'),
       h('button', { onclick }, `Find them on the page of ${name}`),
@@ -132,7 +148,7 @@ export const disks = (host, devices, unused) => [
         'Disks',
         devices.toSorted((a, b) => a.device.localeCompare(b.device, 'en', { numeric: true })),
         [
-          ['Disk', (row) => [row.device, note(list([row.media, row.disk?.model, row.disk?.serial]))], 'long'],
+          ['Disk', (row) => [pathOf(row.device), note(list([row.media, row.disk?.model, row.disk?.serial]))], 'long'],
           ['State', state],
           [
             'Used',

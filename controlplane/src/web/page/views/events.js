@@ -1,6 +1,6 @@
 // The events of the cluster. An incident is one entry: its cause, the cluster's reactions, and its end.
 
-import { count, duration, time } from '../format.js';
+import { count, duration, list, time } from '../format.js';
 import { pages, search, select, selected, silentNodes } from '../lists.js';
 import { badge, h, note, section, title } from '../widgets.js';
 
@@ -9,6 +9,7 @@ import { badge, h, note, section, title } from '../widgets.js';
  * @property {ClusterEvent[]} events The first one is its cause.
  * @property {Set<string>} open The kinds of its events whose end is not recorded.
  * @property {ClusterEvent} [end]
+ * @property {{ fromMs: number, toMs?: number }[]} spans Each time that the condition of its cause has held.
  */
 
 /**
@@ -24,13 +25,30 @@ const ENDS = {
   'node-leaving': 'node-stays',
   'node-given-up': 'node-removed',
   'scrub-started': 'scrub-ended',
+  'quota-full': 'quota-free',
 };
 const REACTIONS = ['groups-reconfigured', 'resync-finished', 'leader-elected', 'leader-resigned'];
-const ERRORS = ['data-lost', 'store-failed', 'store-damaged', 'scrub-errors', 'node-given-up'];
-const WARNINGS = ['node-down', 'node-slow', 'node-isolated', 'links-broken', 'scrub-repaired'];
+const ERRORS = [
+  'data-lost',
+  'writes-lost',
+  'fs-writes-lost',
+  'store-failed',
+  'store-damaged',
+  'scrub-errors',
+  'node-given-up',
+];
+const WARNINGS = [
+  'node-down',
+  'node-slow',
+  'node-isolated',
+  'links-broken',
+  'scrub-repaired',
+  'disk-failing',
+  'quota-full',
+];
 /** A reaction continues an entry whose last event is at most this old. A rebuild begins 10 minutes after a failure. */
 const REACTION_MS = 15 * 6e4;
-/** A condition that begins later gets its own entry, so that a new failure is at the top. */
+/** A condition that begins later gets its own entry. */
 const RELAPSE_MS = 2 * 6e4;
 
 /**
@@ -61,14 +79,17 @@ export function incidents(events) {
     for (const [begun, one] of Object.entries(known)) {
       if (![ENDS[begun], 'node-removed'].includes(kind) || !one.open.delete(begun)) continue;
       one.end = event;
+      if (begun === one.events[0].event) one.spans[one.spans.length - 1].toMs = event.unix_ms;
       entry = one;
     }
     if (!entry) {
-      entry = { events: [], open: new Set() };
+      entry = { events: [], open: new Set(), spans: [] };
       entries.push(entry);
     }
     entry.events.push(event);
     if (ENDS[kind]) {
+      // A new leader may record a condition again.
+      if (kind === entry.events[0].event && !entry.open.has(kind)) entry.spans.push({ fromMs: event.unix_ms });
       entry.open.add(kind);
       conditions.set(object, { ...known, [kind]: entry });
     }
@@ -77,31 +98,34 @@ export function incidents(events) {
   return entries;
 }
 
+/** @param {Entry} entry It stands at its last relapse, so that a new failure is at the top. */
+const sinceMs = ({ events, spans }) => spans.at(-1)?.fromMs ?? events[0].unix_ms;
+
 /** @param {Entry} entry */
 function severity({ events }) {
   if (events.some(({ event }) => ERRORS.includes(event))) return 'error';
   return events.some(({ event }) => WARNINGS.includes(event)) ? 'warning' : 'info';
 }
 
-/** @type {(entry: Entry, hosts: Host[]) => string} */
-function outcome({ events, open, end }, hosts) {
-  const [cause] = events;
-  const times = events.filter(({ event }) => ENDS[event] && event === cause.event).length;
-  const resync = events.find(({ event, unix_ms }) => event === 'resync-finished' && unix_ms > (end ?? cause).unix_ms);
+/** @type {(entry: Entry) => string} */
+function outcome(entry) {
+  const { events, open, end, spans } = entry;
+  const resyncs = events.filter(
+    ({ event, unix_ms }) => event === 'resync-finished' && unix_ms > (end ?? events[0]).unix_ms,
+  );
+  // A balance has many steps, and only its last one is the end. The recovery from a condition ends with the first.
+  const resync = resyncs.at(end ? 0 : -1);
+  const lengths = spans.map(({ fromMs, toMs }) => (toMs == null ? 'without an end' : duration(toMs - fromMs)));
+  const repeats = spans.length > 1 && `It happened ${spans.length} times: ${list(lengths)}.`;
   /** @param {ClusterEvent} [event] */
-  const after = (event) => event && `After ${duration(event.unix_ms - cause.unix_ms)}, ${event.message}.`;
-  // A node's return has no event after a restart of the whole cluster.
-  const isBack =
-    open.has('node-down') && hosts.some(({ name, state }) => cause.object === `node ${name}` && state === 'up');
-  const unended = isBack ? 'The node is up now.' : 'No end is recorded.';
-  return [times > 1 && `Recorded ${times} times.`, open.size ? unended : [after(end), after(resync)]]
-    .flat()
-    .filter(Boolean)
-    .join(' ');
+  const after = (event) =>
+    event &&
+    `${repeats ? 'The last time, after' : 'After'} ${duration(event.unix_ms - sinceMs(entry))}, ${event.message}.`;
+  return [repeats, open.size ? 'No end is recorded.' : [after(end), after(resync)]].flat().filter(Boolean).join(' ');
 }
 
-/** @type {(entry: Entry, expanded: Set<string>, hosts: Host[]) => HTMLElement} */
-function showEntry(entry, expanded, hosts) {
+/** @type {(entry: Entry, expanded: Set<string>) => HTMLElement} */
+function showEntry(entry, expanded) {
   const [[cause], tone] = [entry.events, severity(entry)];
   const id = `${cause.unix_ms} ${cause.event} ${cause.object}`;
   /** @param {{ target: HTMLDetailsElement }} event */
@@ -118,12 +142,12 @@ function showEntry(entry, expanded, hosts) {
   return h(
     'li',
     {},
-    h('time', {}, time(cause.unix_ms)),
+    h('time', {}, time(sinceMs(entry))),
     h(
       'div',
       { class: `finding ${tone}` },
       h('p', {}, h('strong', {}, cause.message), ' ', badge(cause.event, tone)),
-      h('p', {}, outcome(entry, hosts)),
+      h('p', {}, outcome(entry)),
       steps.length > 1 &&
         h(
           'details',
@@ -152,9 +176,12 @@ export function events() {
       select(query, 'filter', 'Filter', { notable: 'Without routine work', problems: 'Only problems', all: 'All' }),
     ),
     sources: { events: {} },
-    render({ events, status }) {
+    render({ events }) {
       if (!events) return null;
-      const entries = incidents(events.events).filter(FILTERS[query.filter]).toReversed();
+      const entries = incidents(events.events)
+        .filter(FILTERS[query.filter])
+        .toReversed()
+        .sort((a, b) => sinceMs(b) - sinceMs(a));
       const page = selected(entries, query, (entry) =>
         entry.events.map((one) => `${one.event} ${one.message}`).join(' '),
       );
@@ -163,7 +190,7 @@ export function events() {
           ? h(
               'ol',
               { class: 'timeline' },
-              page.rows.map((entry) => showEntry(entry, expanded, status?.nodes ?? [])),
+              page.rows.map((entry) => showEntry(entry, expanded)),
             )
           : note('No event matches.'),
         pages(page, query),

@@ -134,7 +134,11 @@ function details(host, load) {
       facts([
         ['Address', host.address],
         !['', 'default'].includes(host.failure_domain) && ['Failure domain', host.failure_domain],
-        ['Groups', list(Object.entries(roles).map(([role, groups]) => groups > 0 && `${role} of ${groups}`)) ?? 'none'],
+        [
+          'Groups',
+          list(Object.entries(roles).map(([role, groups]) => groups > 0 && `${role} of ${groups}`)) ??
+            (host.state === 'up' ? 'none' : 'none use it while it is down'),
+        ],
         ['Release', host.release || '?'],
         load && ['Its clients', `read ${flow(load.reads)}; write ${flow(load.writes)}`],
       ]),

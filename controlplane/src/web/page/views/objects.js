@@ -10,6 +10,11 @@ import { announce, badge, bar, copyable, failure, h, hashOf, heading, link, mete
 
 /** @typedef {{ bucket: string, key: string }} Place */
 
+const NAME_REUSED = 398;
+
+/** @param {Place} place */
+const exists = async ({ bucket, key }) => (await get('objects', { bucket, prefix: key })).objects[0]?.key === key;
+
 /** @param {Place & { version?: string }} wanted */
 const download = (wanted) =>
   plainButton('download_object', ['Download', wanted.key], async () => {
@@ -41,7 +46,7 @@ const share = ({ bucket, key }) =>
       };
     return {
       title: `Share ${key}`,
-      text: 'Anyone with the link can read this object, until the link expires or its key is deleted.',
+      text: 'Anyone with the link can read this object, until the link expires or its key is deleted. The command reads the endpoint and the key from the AWS_ variables.',
       fields: [
         { name: 'expires_ms', label: 'Valid for', value: '1d', isRequired: true, parse: milliseconds },
         { name: 'signer', label: 'Signed with key', options: keys.map(({ name }) => name) },
@@ -56,12 +61,12 @@ const share = ({ bucket, key }) =>
     };
   });
 
-/** @type {(place: Place, keepsVersions: boolean) => Content} */
-const remove = ({ bucket, key }, keepsVersions) =>
+/** @type {(bucket: string, object: StoredObject, keepsVersions: boolean) => Content} */
+const remove = (bucket, { key, modified_unix_ms }, keepsVersions) =>
   button('delete_object', ['Delete', key], () => ({
     title: `Delete ${key}?`,
     text: keepsVersions ? 'Its data stays as an earlier version.' : 'Its data is lost for good.',
-    given: { bucket, key },
+    given: { bucket, key, modified_unix_ms },
     command: () => ['object', 'delete', `${bucket}/${key}`],
     verb: 'Delete object',
     isDangerous: true,
@@ -69,10 +74,10 @@ const remove = ({ bucket, key }, keepsVersions) =>
   }));
 
 /**
- * Sends the files in turn. Closing the dialog stops that.
- * @type {(bucket: string, files: { key: string, file: File }[], progress: HTMLElement) => Promise<void>}
+ * Sends the files in turn. Closing the dialog stops that. `replaced` has the keys that may exist, and gets the stored ones.
+ * @type {(bucket: string, files: { key: string, file: File }[], replaced: string[], progress: HTMLElement) => Promise<void>}
  */
-async function send(bucket, files, progress) {
+async function send(bucket, files, replaced, progress) {
   const stop = new AbortController();
   const { signal } = stop;
   dialog.addEventListener('close', () => stop.abort(), { signal });
@@ -83,16 +88,51 @@ async function send(bucket, files, progress) {
       /** @param {number} sent */
       const onProgress = (sent) =>
         show(progress, note(`${key}: ${bytes(sent)} of ${bytes(file.size)}`), meter(sent / file.size, 'Sent', ''));
+      if (!replaced.includes(key) && (await exists({ bucket, key }))) {
+        replaced.push(key);
+        throw {
+          number: NAME_REUSED,
+          message: `object ${key} was stored after the dry run`,
+          remedy: 'choose "Upload" again to replace it',
+        };
+      }
       await upload({ bucket, key }, file, onProgress, signal);
+      replaced.push(key);
       stored += 1;
     }
     dialog.close();
   } catch (error) {
-    show(progress, failure(refusal(error)));
+    show(progress, failure(refusal(error)), note(`Not uploaded: ${list(files.slice(stored).map(({ key }) => key))}`));
   }
   stop.abort();
   announce(`Uploaded ${stored} of ${count(files.length, 'file')}.`);
   refresh();
+}
+
+/**
+ * Describes the quotas of a bucket and of its tenant that have less room than `size`, and a full cluster.
+ * @type {(name: string, size: number) => Promise<string[]>}
+ */
+async function shortages(name, size) {
+  const answers = await Promise.all([get('quotas'), get('buckets', { name }), get('status')]).catch(() => null);
+  if (!answers) return ['Its quotas cannot be checked now.'];
+  const [quotas, { rows }, { findings }] = answers;
+  if (findings.some(({ code }) => code === 'STORE_FULL')) return ['A store is full, so the upload may be refused.'];
+  const limits = [
+    ...quotas
+      .filter(({ prefix }) => name.startsWith(prefix))
+      .map((one) => ({ of: one.prefix, max: one.used_bytes_max, used: one.used_bytes ?? 0 })),
+    ...rows.map((one) => ({
+      of: `bucket ${name}`,
+      max: one.quota_bytes,
+      used: (one.size_bytes ?? 0) + (one.earlier_bytes ?? 0),
+    })),
+  ];
+  return limits.flatMap(({ of, max, used }) =>
+    max && used + size > max
+      ? [`The quota of ${of} has only ${bytes(Math.max(0, max - used))} left, so the upload may be refused.`]
+      : [],
+  );
 }
 
 /** @type {(bucket: string, start: string) => void} */
@@ -114,6 +154,11 @@ function askForFiles(bucket, start) {
   const chosen = () =>
     [...(picker.files ?? [])].map((file) => ({ file, key: folder.value.replace(/[^/]$/, '$&/') + file.name }));
   let round = 0;
+  /**
+   * The objects that the last dry run has named as replaced.
+   * @type {string[]}
+   */
+  let replaced = [];
   form.oninput = async () => {
     const [files, own] = [chosen(), ++round];
     submit.disabled = true;
@@ -128,28 +173,31 @@ function askForFiles(bucket, start) {
       ),
     );
     show(trial, note('Dry run…'));
-    const replaced = [];
+    replaced = [];
     for (const { key } of files) {
-      const found = await get('objects', { bucket, prefix: key }).catch(refusal);
+      const found = await exists({ bucket, key }).catch(refusal);
       if (own !== round || !form.isConnected) return;
-      if ('message' in found) return show(trial, failure(found));
-      if (found.objects[0]?.key === key) replaced.push(key);
+      if (typeof found !== 'boolean') return show(trial, failure(found));
+      if (found) replaced.push(key);
     }
-    const size = bytes(files.reduce((sum, { file }) => sum + file.size, 0));
+    const size = files.reduce((sum, { file }) => sum + file.size, 0);
+    const warnings = await shortages(bucket, size);
+    if (own !== round) return;
     show(
       trial,
       h(
         'p',
         { class: `outcome ${replaced.length ? 'warning' : 'good'}` },
-        `Dry run: it would store ${size}, and replace ${list(replaced) ?? 'no object'}.`,
+        `Dry run: it would store ${bytes(size)}, and replace ${list(replaced) ?? 'no object'}.`,
       ),
+      warnings.map((text) => h('p', { class: 'outcome warning' }, text)),
     );
     submit.disabled = false;
   };
   form.onsubmit = async (event) => {
     event.preventDefault();
     for (const control of [picker, folder, submit]) control.disabled = true;
-    await send(bucket, chosen(), trial);
+    await send(bucket, chosen(), replaced, trial);
     for (const control of [picker, folder, submit]) control.disabled = false;
   };
 }
@@ -164,6 +212,9 @@ const crumbs = (view, path) =>
     .slice(0, -1)
     .map((part, index, parts) => [link(view, `${parts.slice(0, index + 1).join('/')}/`, part || '(empty)'), ' / ']);
 
+/** @param {string} name It gets quotes if its white space would be invisible. */
+const visible = (name) => (/^\s|\s$|\s\s|\p{Cc}/u.test(name) ? JSON.stringify(name).replaceAll(' ', '\u00a0') : name);
+
 /** @type {(bucket: string, folder: string, listed: Answers['objects'], keepsVersions: boolean) => Content} */
 function objectTable(bucket, folder, { folders, objects }, keepsVersions) {
   /** @type {{ key: string, object?: StoredObject }[]} */
@@ -176,8 +227,8 @@ function objectTable(bucket, folder, { folders, objects }, keepsVersions) {
         'Name',
         ({ key, object }) =>
           object
-            ? key.slice(folder.length) || '(this folder)'
-            : link('bucket', `${bucket}/${key}`, key.slice(folder.length)),
+            ? visible(key.slice(folder.length)) || '(this folder)'
+            : link('bucket', `${bucket}/${key}`, visible(key.slice(folder.length))),
         'long',
       ],
       ['Size', ({ object }) => object && bytes(object.size_bytes), 'number'],
@@ -185,7 +236,7 @@ function objectTable(bucket, folder, { folders, objects }, keepsVersions) {
       [
         'Actions',
         ({ key, object }) =>
-          object != null && [download({ bucket, key }), share({ bucket, key }), remove({ bucket, key }, keepsVersions)],
+          object != null && [download({ bucket, key }), share({ bucket, key }), remove(bucket, object, keepsVersions)],
         'actions',
       ],
     ],
@@ -193,8 +244,11 @@ function objectTable(bucket, folder, { folders, objects }, keepsVersions) {
   );
 }
 
-/** @type {(bucket: string, folder: string, versions: Version[]) => Content} */
-const versionTable = (bucket, folder, versions) =>
+/**
+ * `after` is the last key of the page before, which has shown its newest version.
+ * @type {(query: { bucket: string, after: string }, folder: string, versions: Version[]) => Content}
+ */
+const versionTable = ({ bucket, after }, folder, versions) =>
   table(
     'Versions',
     versions,
@@ -202,14 +256,15 @@ const versionTable = (bucket, folder, versions) =>
       [
         'Name',
         (row) => [
-          row.key.slice(folder.length),
+          visible(row.key.slice(folder.length)),
           ' ',
-          versions.find(({ key }) => key === row.key) !== row && badge('earlier', 'info'),
+          (row.key === after || versions.find(({ key }) => key === row.key) !== row) && badge('earlier', 'info'),
         ],
         'long',
       ],
       ['Size', (row) => (row.is_delete_marker ? badge('deleted', 'info') : bytes(row.size_bytes)), 'number'],
       ['Modified', (row) => time(row.modified_unix_ms)],
+      ['Version', (row) => row.version, 'long'],
       [
         'Actions',
         ({ key, version, is_delete_marker }) => !is_delete_marker && download({ bucket, key, version }),
@@ -250,8 +305,9 @@ export function browser(bucket, prefix, hasVersions) {
           ),
           h('button', { class: 'main', onclick: () => askForFiles(bucket, folder) }, 'Upload'),
         ),
+        !listed && note('The service of this bucket has not answered yet.'),
         objects && objectTable(bucket, folder, objects, versioning === 'enabled'),
-        versions && versionTable(bucket, folder, versions.versions),
+        versions && versionTable(query, folder, versions.versions),
         (listed?.next || query.after) &&
           bar(
             h('span'),

@@ -34,8 +34,8 @@ function verdict({ groups, findings, leader, resync, isStale }) {
   if (!leader)
     return [
       'error',
-      'Unknown: the cluster has no leader',
-      'Too few voters are up, so all I/O waits. No stored data is changed.',
+      'Unknown: this node reaches no leader',
+      'Either this node is cut off, and the page of another one knows more. Or the voters have no leader, and all I/O waits.',
     ];
   if (groups.inactive)
     return [
@@ -133,7 +133,7 @@ function problems({ findings }) {
     );
   return section(
     heading('What is wrong, and what do I do?'),
-    findings.every((finding) => finding.severity === 'info') && h('p', {}, 'Nothing is wrong.'),
+    findings.every((finding) => finding.severity === 'info') && h('p', {}, 'Nothing is wrong now.'),
     findings.slice(0, FINDINGS_MAX).map(one),
     findings.length > FINDINGS_MAX && note(`xsan-cli health lists ${findings.length - FINDINGS_MAX} more.`),
   );
@@ -209,6 +209,7 @@ function room({ usable }) {
 function capacity(status, history, users) {
   const [tone, answer, detail] = forecast(status, history);
   const share = status.used_bytes / (status.capacity_bytes || 1);
+  const isPartial = status.nodes.some((node) => node.capacity_bytes && node.used_bytes == null);
   return section(
     heading('When will space run out?'),
     columns(
@@ -219,7 +220,7 @@ function capacity(status, history, users) {
         h('p', {}, detail),
         h('p', {}, meter(share, 'Used space')),
         note(
-          `${bytes(status.used_bytes)} of ${bytes(status.capacity_bytes)} used (${percent(share)}), with all replicas${status.fragment_bytes ? ` and ${bytes(status.fragment_bytes)} of fragments` : ''}`,
+          `${bytes(status.used_bytes)} of ${bytes(status.capacity_bytes)} used (${percent(share)}), ${isPartial ? 'on the nodes that answer' : 'with all replicas'}${status.fragment_bytes ? ` and ${bytes(status.fragment_bytes)} of fragments` : ''}`,
         ),
         room(status),
       ),
@@ -235,7 +236,13 @@ export const overview = () => ({
   sources: isTenant() ? { load: {}, quotas: {} } : { load: {}, history: {}, space: {} },
   render({ status, load, history, space, quotas }) {
     if (!status) return null;
-    if (isTenant()) return [safety(status), speed(load), quotas && quotaSection(quotas)];
+    if (isTenant())
+      return [
+        safety(status),
+        status.findings.length > 0 && problems(status),
+        speed(load),
+        quotas && quotaSection(quotas),
+      ];
     return [safety(status), problems(status), speed(load, history), capacity(status, history, space)];
   },
 });

@@ -16,7 +16,7 @@ import { policyPlan } from '../actions/plans.js';
 import { isTenant } from '../api.js';
 import { bytes, interval, list, rate } from '../format.js';
 import { table } from '../lists.js';
-import { badge, section, title } from '../widgets.js';
+import { badge, facts, section, title } from '../widgets.js';
 
 /** @param {Limits | null} limits */
 export const describeLimits = (limits) =>
@@ -107,10 +107,16 @@ export const changePolicy = (noun, { name, policy }) =>
     }[noun];
     return {
       title: `Change the policy of ${name}`,
+      text:
+        noun === 'volume' ? "The policy's values replace the volume's own replicas, durability and limits." : undefined,
       fields: [await policyChoice(policy), ...(related ? [checkbox('related', related, '--related')] : [])],
       given: { name, ...(noun === 'fs' && { is_file_system: true }) },
       command: () => [noun, 'set', name],
-      plan: policyPlan,
+      /** @param {PolicyPlan & { limits?: Limits | null }} answer */
+      plan: (answer) => [
+        policyPlan(answer),
+        noun === 'volume' && facts([['Limits afterwards', describeLimits(answer.limits ?? null) ?? 'none']]),
+      ],
       done: `The policy of ${name} is changed.`,
     };
   });
@@ -169,6 +175,7 @@ export const policies = () => ({
         ['Snapshots', describeSchedule, 'long'],
         ['Options', options, 'long'],
         ['Volumes', (row) => (isTenant() ? null : rate(row.volumes)), 'number'],
+        ['Object stores and file systems', (row) => (isTenant() ? null : rate(row.stores)), 'number'],
         ['Actions', buttons, 'actions'],
       ]),
     ),

@@ -28,7 +28,7 @@ const createSchedule = () =>
       newName(),
       {
         name: 'volumes',
-        label: 'Volumes, file systems, buckets',
+        label: 'Volumes, file systems and buckets, with commas',
         hint: 'vm-1, home:, photos/',
         isRequired: true,
         parse: names,
@@ -46,9 +46,9 @@ const createSchedule = () =>
       { ...KEEP, hint: 'all' },
       {
         name: 'passphrase',
-        label: 'Passphrase',
+        // It is readable, because a typing error would show only at a restore.
+        label: 'Passphrase; keep a copy, or no restore works',
         hint: 'no encryption',
-        type: 'password',
         flag: () => ['--key-file', 'FILE'],
       },
       { name: 'endpoint', label: 'Endpoint of S3', flag: '--endpoint', isRare: true },

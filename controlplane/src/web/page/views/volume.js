@@ -7,6 +7,7 @@ import { table } from '../lists.js';
 import { familyTree, originOf } from '../pictures/family.js';
 import { reasons, writePath } from '../pictures/stages.js';
 import { badge, columns, facts, h, heading, note, section, title } from '../widgets.js';
+import { quotaFact } from './access.js';
 import { changePolicy, describeLimits, describeSchedule, limitFields } from './policies.js';
 import { policyName } from './volumes.js';
 
@@ -135,8 +136,8 @@ function coldFacts(footprint) {
   ];
 }
 
-/** @type {(volume: Volume, policies?: Policy[]) => HTMLElement} */
-function properties(volume, policies) {
+/** @type {(volume: Volume, policies?: Policy[], quotas?: Quota[]) => HTMLElement} */
+function properties(volume, policies, quotas = []) {
   const cold = coldFacts(volume.footprint);
   const policy = policies?.find(({ name }) => name === volume.policy && !volume.policy_is_label);
   return section(
@@ -149,6 +150,7 @@ function properties(volume, policies) {
         ['Replicas', `${volume.replica_count} (${volume.min_replicas} needed for I/O)`],
         volume.moving_to != null && ['Moves to', volume.moving_to],
         ['Limits', describeLimits(volume.limits) ?? 'none'],
+        ...quotas.filter(({ prefix }) => volume.name.startsWith(prefix)).map(quotaFact),
         ['Snapshots', policies ? ((policy && describeSchedule(policy)) ?? 'its policy has no schedule') : '?'],
       ]),
       facts([
@@ -190,14 +192,14 @@ function latencies(volume, { uses, why }) {
 
 /** @type {(name: string) => View} */
 export const volume = (name) => ({
-  sources: { family: { name }, policies: {}, volume: { name } },
-  render({ family, policies, volume: measured }) {
+  sources: { family: { name }, policies: {}, quotas: {}, volume: { name } },
+  render({ family, policies, quotas, volume: measured }) {
     if (!family) return null;
     const { volume, snapshots } = family;
     const [own, origin] = [snapshots.filter((one) => one.volume === name), originOf(name, snapshots)];
     return [
       title([name, ' ', badge(volume.state)], buttons(volume, own)),
-      properties(volume, policies),
+      properties(volume, policies, quotas),
       section(
         heading('Snapshots', takeSnapshot(name)),
         table(
