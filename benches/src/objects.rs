@@ -21,7 +21,7 @@ use crate::shared::rounds::Figure;
 use crate::shared::takeovers::{STALL_MAX, Stalls};
 use crate::shared::{nodes, until_ok};
 
-const BUCKET: &str = "xsan-bench";
+pub const BUCKET: &str = "xsan-bench";
 /// The keys of the case keys ascend below each of these.
 const PREFIXES: u64 = 128;
 const PAGE_MAX: Duration = Duration::from_millis(50);
@@ -79,7 +79,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Creates a bucket with three replicas, and waits until every node serves it.
-fn serve(cluster: &Cluster) -> Result<Endpoint> {
+pub fn serve(cluster: &Cluster) -> Result<Endpoint> {
     nodes::create_replicated(cluster, "bucket", BUCKET)?;
     let key = cluster.cli_json(&["key", "create", "bench"])?;
     let text = |field: &str| key[field].as_str().map(str::to_owned).context("the key is incomplete");

@@ -5,7 +5,9 @@ mod costs;
 mod limits;
 mod many;
 mod mirrors;
+mod page;
 mod polling;
+mod quota;
 mod rebuild;
 mod scrapes;
 mod shards;
@@ -22,9 +24,11 @@ use crate::shared::nodes;
 #[derive(Clone, Copy, ValueEnum)]
 enum Case {
     Many,
+    Page,
     Maximum,
     Minimum,
     Tenants,
+    Quota,
     Snapshots,
     Pauses,
     Ext4,
@@ -43,7 +47,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,maximum,minimum,tenants,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
+        default_value = "many,page,maximum,minimum,tenants,quota,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -62,9 +66,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     arguments.cases.iter().try_for_each(|case| match case {
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
+        Case::Page => page::run(arguments.volumes),
         Case::Maximum => limits::maximum(&nodes::start("8GiB")?),
         Case::Minimum => limits::minimum(&mut nodes::start("8GiB")?),
         Case::Tenants => limits::tenants(&nodes::start("2GiB")?),
+        Case::Quota => quota::run(&nodes::start("9GiB")?),
         Case::Snapshots => costs::snapshots(),
         Case::Pauses => taking::pauses(&nodes::start("2GiB")?),
         Case::Scrapes => scrapes::run(&nodes::start("2GiB")?),

@@ -43,7 +43,7 @@ fn name(number: usize) -> String {
     format!("{}-{number}", if number < FEW { "vm" } else { "other" })
 }
 
-fn create(cluster: &Cluster, numbers: std::ops::Range<usize>) -> Result<()> {
+pub fn create(cluster: &Cluster, numbers: std::ops::Range<usize>) -> Result<()> {
     let requests = numbers.map(|number| CreateVolumeRequest {
         name: name(number),
         size_bytes: 1 << 30,
@@ -53,7 +53,7 @@ fn create(cluster: &Cluster, numbers: std::ops::Range<usize>) -> Result<()> {
     cluster.control().create_volumes(requests, PARALLEL)
 }
 
-fn take_snapshots(cluster: &Cluster, count: usize) -> Result<()> {
+pub fn take_snapshots(cluster: &Cluster, count: usize) -> Result<()> {
     (0..count).try_for_each(|number| cluster.control().take_snapshot(&format!("{}@{number}", name(0))))
 }
 
