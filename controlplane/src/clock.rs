@@ -10,7 +10,7 @@ use xsan_control_core::time::BootTime;
 /// Reads CLOCK_BOOTTIME.
 pub fn now() -> BootTime {
     BootTime(
-        u64::try_from(xsan_nodekit::clock::since_boot().as_nanos())
+        u64::try_from(xsan_common::host::clock::since_boot().as_nanos())
             .expect("a host runs for less than 584 years"),
     )
 }

@@ -5,7 +5,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use xsan_nodekit::space;
+use xsan_common::host::space;
 use xsan_protocol::proto;
 
 #[derive(Clone, Debug)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use prost::Message;
 use tokio::sync::oneshot;
-use xsan_nodekit::config::replace;
+use xsan_common::config::replace;
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::proto;
 

@@ -37,7 +37,7 @@ impl LastBackup {
             return;
         }
         let file = Arc::clone(&self.file);
-        let write = move || xsan_nodekit::config::replace(&file, &new.encode_to_vec());
+        let write = move || xsan_common::config::replace(&file, &new.encode_to_vec());
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
             tracing::warn!("{} cannot be written: {error}", self.file.display());
         }

@@ -6,11 +6,12 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
+use xsan_common::config::NodeConfig;
+use xsan_common::logging;
+use xsan_common::process::{exit, open_files};
 use xsan_controlplane::node::{ControlNode, NodeError, Settings};
 use xsan_controlplane::raft::state_machine;
 use xsan_controlplane::recovery::{self, RecoveryError};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::{exit, logging, open_files};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
 
@@ -77,7 +78,7 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
-    xsan_nodekit::writeback::serve();
+    xsan_common::process::writeback::serve();
     suspect_state_after_panic(arguments.data_dir.join("control/state.sled"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result =
@@ -107,7 +108,7 @@ fn suspect_state_after_panic(state: PathBuf) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if let Err(error) = state_machine::suspect(&state) {
-            xsan_nodekit::output::note(format_args!(
+            xsan_common::logging::output::note(format_args!(
                 "{} cannot be marked as suspect: {error}",
                 state.display()
             ));

@@ -20,11 +20,11 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
+use xsan_common::config::{NodeConfig, Startup, Web};
+use xsan_common::net::sockets::{META_SOCKET, WAKE_SOCKET, listen_on_all};
+use xsan_common::process::exit::code_of;
 use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
-use xsan_nodekit::config::{NodeConfig, Startup, Web};
-use xsan_nodekit::exit::code_of;
-use xsan_nodekit::sockets::{META_SOCKET, WAKE_SOCKET, listen_on_all};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -32,15 +32,12 @@ use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 use xsan_trust::audit::Audit;
-use xsan_trust::listen::Listeners;
-use xsan_trust::{Directory, Guard, Key, Trust, View, certificates, listen};
+use xsan_trust::listen::{self, Listeners};
+use xsan_trust::{Directory, Guard, Key, Trust, View, certificates};
 
 use crate::api::internal::Internal;
-use crate::api::local;
-use crate::api::meta;
-use crate::api::mirrors;
-use crate::api::schedule;
 use crate::api::security::confirm_roster;
+use crate::api::{local, meta, mirrors, schedule};
 use crate::controller::{Controller, Leader};
 use crate::data_process::Link;
 use crate::directories::Directories;
@@ -48,9 +45,7 @@ use crate::event_file::{EventFile, EventSaver};
 use crate::events::EventLog;
 use crate::guests::Guests;
 use crate::heartbeat::Heartbeats;
-use crate::host;
 use crate::last_backup::LastBackup;
-use crate::link;
 use crate::link::server::{LinkServer, bind};
 use crate::membership::address::{AddressError, OwnAddress, keep_client_addresses};
 use crate::membership::split::Split;
@@ -69,7 +64,7 @@ use crate::raft::service::Receiver;
 use crate::raft::state_machine::StateMachine;
 use crate::scrub::Scrubs;
 use crate::security::Security;
-use crate::web;
+use crate::{host, link, web};
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.
@@ -122,7 +117,7 @@ impl Settings {
             data_dir: cluster.data_dir,
             log_file: config.logging.file,
             smart_command: config.storage.smart_command,
-            local_api: Some(xsan_nodekit::sockets::local_api()),
+            local_api: Some(xsan_common::net::sockets::local_api()),
             web: config.web,
             founding_of_stores,
             startup: config.startup,

@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use xsan_client::Refusal;
+use xsan_common::config::{ConfigError, NodeConfig};
+use xsan_common::host::random;
+use xsan_common::logging::output;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, RaiseFeatureLevel, Recover};
 use xsan_control_core::timing::LEADER_WAIT;
-use xsan_nodekit::config::{ConfigError, NodeConfig};
-use xsan_nodekit::{output, random};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, StoreId};

@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
-use xsan_nodekit::{child, disks};
+use xsan_common::host::disks;
+use xsan_common::process::child;
 use xsan_protocol::proto::DiskReport;
 
 use crate::data_process::Link;

@@ -6,12 +6,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use common::{FakeData, address, client, join, settings, start, wait_for};
 use prost::Message;
+use xsan_common::config::Startup;
 use xsan_controlplane::node::{ControlNode, NodeError, Settings};
-use xsan_nodekit::config::Startup;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto;
+
+use common::{FakeData, address, client, join, settings, start, wait_for};
 
 struct Member {
     settings: Settings,
@@ -243,7 +244,10 @@ async fn a_node_that_has_served_does_not_start_without_its_log() {
         }
         let error = ControlNode::start(established.clone()).await.err().expect("the log is lost");
         assert_eq!(error.code(), Code::RaftLogLost);
-        assert_eq!(xsan_nodekit::exit::of_daemon(error.code()), xsan_nodekit::exit::DO_NOT_RESTART);
+        assert_eq!(
+            xsan_common::process::exit::of_daemon(error.code()),
+            xsan_common::process::exit::DO_NOT_RESTART
+        );
         assert_eq!(log.exists(), left_over.is_some(), "no new log was created");
     }
 }

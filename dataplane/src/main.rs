@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use xsan_common::config::NodeConfig;
+use xsan_common::logging;
+use xsan_common::net::sockets::InheritedSocket;
+use xsan_common::process::{exit, open_files};
 use xsan_dataplane::disk::os;
 use xsan_dataplane::shard::boot::Process;
 use xsan_dataplane::shard::sockets::Inherited;
 use xsan_dataplane::shard::{examine, inventory};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::InheritedSocket;
-use xsan_nodekit::{exit, logging, open_files};
 
 /// A write allocates some dozen small objects, for which the C library's allocator is slower.
 #[global_allocator]
@@ -70,7 +71,7 @@ fn main() -> ExitCode {
         Err(error) => return exit::daemon_fails(error.code(), &error),
     };
     open_files::raise_limit();
-    xsan_nodekit::writeback::serve();
+    xsan_common::process::writeback::serve();
     if let Some(backup) = &arguments.inventory {
         return inventory::write(&config, backup)
             .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);

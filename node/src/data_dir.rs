@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use xsan_nodekit::config::{Identities, NodeConfig};
-use xsan_nodekit::size::Amount;
-use xsan_nodekit::space;
+use xsan_common::config::size::Amount;
+use xsan_common::config::{Identities, NodeConfig};
+use xsan_common::host::space;
 
 use super::error::NodeError;
 

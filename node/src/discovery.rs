@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 
-use xsan_nodekit::beacon::{self, Listener, Network};
-use xsan_nodekit::config::{Cluster, NodeConfig};
+use xsan_common::config::{Cluster, NodeConfig};
+use xsan_common::net::beacon::{self, Listener, Network};
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::proto::Beacon;
 use xsan_trust::Trust;

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use xsan_client::{ClientError, ControlClient, Options, Refusal};
-use xsan_nodekit::config::{NodeConfig, Startup};
-use xsan_nodekit::output;
+use xsan_common::config::{NodeConfig, Startup};
+use xsan_common::logging::output;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{JoinReply, JoinRequest, NodeKey, Roster, Stage};

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use xsan_client::ClientError;
-use xsan_nodekit::config::{ConfigError, FieldError};
-use xsan_nodekit::exit;
+use xsan_common::config::{ConfigError, FieldError};
+use xsan_common::process::exit;
 use xsan_protocol::error::{Code, Retry};
 
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,11 @@ pub enum NodeError {
     #[error("data directory {}: another xsan-node already uses it{}; stop that one, or its service", data_dir.display(), process(*pid))]
     DataDirLocked { data_dir: PathBuf, pid: Option<u32> },
     #[error("data directory {}: {free} of space is free, but the node needs {needed}", data_dir.display())]
-    DataDirFull { data_dir: PathBuf, free: xsan_nodekit::size::Amount, needed: xsan_nodekit::size::Amount },
+    DataDirFull {
+        data_dir: PathBuf,
+        free: xsan_common::config::size::Amount,
+        needed: xsan_common::config::size::Amount,
+    },
     #[error("{}: {source}", path.display())]
     Socket { path: PathBuf, source: io::Error },
     #[error("{what} {address} is in use")]
@@ -54,7 +58,7 @@ pub enum NodeError {
     #[error("{program} cannot run: {message}")]
     ChildRefused { program: &'static str, message: String },
     #[error(transparent)]
-    Logging(#[from] xsan_nodekit::logging::LoggingError),
+    Logging(#[from] xsan_common::logging::LoggingError),
     #[error("the operating system reports an error: {0}")]
     System(io::Error),
 }

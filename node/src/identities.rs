@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use xsan_nodekit::config::{Identities, NodeConfig};
+use xsan_common::config::{Identities, NodeConfig};
 use xsan_protocol::ids::StoreId;
 
 use crate::args::Args;

@@ -19,11 +19,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::exit::Report;
-use xsan_nodekit::logging::{self, Process};
-use xsan_nodekit::restart::Policy;
-use xsan_nodekit::{host, notify, output};
+use xsan_common::config::NodeConfig;
+use xsan_common::host;
+use xsan_common::logging::{self, Process, output};
+use xsan_common::process::exit::Report;
+use xsan_common::process::notify;
+use xsan_common::process::restart::Policy;
 use xsan_trust::{Directory, Trust};
 
 mod args;
@@ -56,7 +57,7 @@ pub fn main(args: &Args) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = match runtime {
         Ok(runtime) if std::process::id() == 1 => {
-            match runtime.block_on(xsan_nodekit::init::run_again_and_reap()) {
+            match runtime.block_on(xsan_common::process::init::run_again_and_reap()) {
                 Ok(code) => return ExitCode::from(code),
                 Err(error) => Err(NodeError::System(error)),
             }

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_client::{Address, AddressError, ClientError, ControlClient, Options};
-use xsan_nodekit::config::{Cluster, FieldError};
+use xsan_common::config::{Cluster, FieldError};
 
 use crate::error::NodeError;
 
@@ -127,8 +127,11 @@ pub async fn meet(
 ) -> Result<Option<SocketAddr>, NodeError> {
     let address = cluster.control_address();
     let listener = TcpListener::bind(address).await.map_err(NodeError::System)?;
-    let own =
-        Greeting { process: xsan_nodekit::random::number(), founds, cluster: cluster.cluster_id.clone() };
+    let own = Greeting {
+        process: xsan_common::host::random::number(),
+        founds,
+        cluster: cluster.cluster_id.clone(),
+    };
     let greet = async {
         loop {
             match listener.accept().await {
@@ -187,7 +190,7 @@ async fn decide(own: &Greeting, peers: &[String]) -> Result<Option<SocketAddr>, 
 
 #[cfg(test)]
 mod tests {
-    use xsan_nodekit::config::NodeConfig;
+    use xsan_common::config::NodeConfig;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use xsan_nodekit::config::{FieldError, NodeConfig};
+use xsan_common::config::{FieldError, NodeConfig};
 
 use super::error::NodeError;
 
@@ -92,7 +92,7 @@ fn refused(what: &'static str, field: &str, address: SocketAddr, error: &io::Err
 #[cfg(test)]
 mod tests {
     use super::*;
-    use xsan_nodekit::exit;
+    use xsan_common::process::exit;
     use xsan_protocol::error::Code;
 
     /// Returns a node on `ip`. The tests occupy its ports in turn.

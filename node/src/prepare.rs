@@ -9,15 +9,14 @@
 //!   The number stays in the data directory unless the cluster surely refused the node.
 //!   After a lost answer, the cluster therefore recognises the same node.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use xsan_client::{ClientError, Options};
-use xsan_nodekit::config::{Cluster, ConfigError, DEFAULT_FILE, FieldError, NodeConfig, Startup};
-use xsan_nodekit::random;
+use xsan_common::config::{Cluster, ConfigError, DEFAULT_FILE, FieldError, NodeConfig, Startup};
+use xsan_common::host::random;
 use xsan_protocol::ids::NodeId;
 use xsan_trust::Directory;
 

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 use xsan_client::ControlClient;
-use xsan_nodekit::config::FieldError;
+use xsan_common::config::FieldError;
 use xsan_protocol::proto::ClusterStatusReply;
 
 use crate::error::NodeError;

@@ -11,7 +11,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_client::{Address, ControlClient, Options};
-use xsan_nodekit::config::NodeConfig;
+use xsan_common::config::NodeConfig;
 use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
 use xsan_trust::{Dialer, Trust};
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use tokio::process::Command;
-use xsan_nodekit::config::{NodeConfig, Startup};
-use xsan_nodekit::output;
+use xsan_common::config::{NodeConfig, Startup};
+use xsan_common::logging::output;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::StateBackup;
 
@@ -104,7 +104,7 @@ async fn step(
     let mut command = Command::new(program);
     command.arg("--data-dir").arg(&config.cluster.data_dir).args(options);
     // It must not outlive the lock on the data directory.
-    xsan_nodekit::child::kill_with_parent(&mut command);
+    xsan_common::process::child::kill_with_parent(&mut command);
     let status = command.kill_on_drop(true).status().await.map_err(NodeError::System)?;
     if status.success() {
         Ok(())

@@ -14,8 +14,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::{
+use xsan_common::config::NodeConfig;
+use xsan_common::net::sockets::{
     InheritedSocket, NBD_TCP, NBD_UNIX, NVME_TCP, WAKE_SOCKET, listen_for_guests, listen_for_nvme,
     listen_on_all,
 };

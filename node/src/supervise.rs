@@ -26,9 +26,9 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
-use xsan_nodekit::child;
-use xsan_nodekit::exit::{DO_NOT_RESTART, USAGE};
-use xsan_nodekit::restart::{Policy, Restarts};
+use xsan_common::process::child;
+use xsan_common::process::exit::{DO_NOT_RESTART, USAGE};
+use xsan_common::process::restart::{Policy, Restarts};
 
 use super::error::NodeError;
 use super::notify;

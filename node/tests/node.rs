@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Context, Poll, Service, http};
 use tonic::server::{NamedService, UnaryService};
 use tonic::{Request, Response, Status};
-use xsan_nodekit::config::NodeConfig;
+use xsan_common::config::NodeConfig;
 use xsan_protocol::proto::{ClusterStatusReply, ClusterStatusRequest, Node, NodeStatus};
 
 const WAIT: Duration = Duration::from_secs(30);

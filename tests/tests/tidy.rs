@@ -18,44 +18,37 @@ const LINES_MAX: usize = 1000;
 /// Crates of the workspace, each with the XSAN crates that it may import. Tests may import others.
 const CRATES: &[(&str, &str, &[&str])] = &[
     ("protocol", "xsan_protocol", &[]),
-    ("nodekit", "xsan_nodekit", &["xsan_protocol"]),
+    ("nodekit", "xsan_common", &["xsan_protocol"]),
     ("trust", "xsan_trust", &["xsan_protocol"]),
-    ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_trust", "xsan_nodekit"]),
+    ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_trust", "xsan_common"]),
     ("controlplane/core", "xsan_control_core", &["xsan_protocol"]),
     (
         "controlplane",
         "xsan_controlplane",
-        &["xsan_protocol", "xsan_trust", "xsan_nodekit", "xsan_control_core", "xsan_client"],
+        &["xsan_protocol", "xsan_trust", "xsan_common", "xsan_control_core", "xsan_client"],
     ),
-    ("client/transfer", "xsan_transfer", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit"]),
+    ("client/transfer", "xsan_transfer", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common"]),
     ("client", "xsan_client", &["xsan_protocol", "xsan_trust"]),
-    ("node", "xsan_node", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit"]),
+    ("node", "xsan_node", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common"]),
     (
         "mount",
         "xsan_mount",
-        &[
-            "xsan_protocol",
-            "xsan_trust",
-            "xsan_client",
-            "xsan_nodekit",
-            "xsan_meta_core",
-            "xsan_meta_gateway",
-        ],
+        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_meta_core", "xsan_meta_gateway"],
     ),
-    ("metadata/core", "xsan_meta_core", &["xsan_protocol"]),
+    ("services/metadata/core", "xsan_meta_core", &["xsan_protocol"]),
     (
-        "metadata/gateway",
+        "services/metadata/gateway",
         "xsan_meta_gateway",
-        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit", "xsan_meta_core"],
+        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_meta_core"],
     ),
-    ("metadata/rights", "xsan_s3_rights", &[]),
+    ("services/s3/rights", "xsan_s3_rights", &[]),
     (
-        "metadata/s3",
+        "services/s3",
         "xsan_s3",
         &[
             "xsan_protocol",
             "xsan_trust",
-            "xsan_nodekit",
+            "xsan_common",
             "xsan_meta_core",
             "xsan_meta_gateway",
             "xsan_s3_rights",
@@ -69,18 +62,14 @@ const CRATES: &[(&str, &str, &[&str])] = &[
             "xsan_protocol",
             "xsan_trust",
             "xsan_client",
-            "xsan_nodekit",
+            "xsan_common",
             "xsan_meta_core",
             "xsan_meta_gateway",
             "xsan_s3",
         ],
     ),
-    (
-        "xsan-cli",
-        "xsan_cli",
-        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_nodekit", "xsan_transfer"],
-    ),
-    ("csi", "xsan_csi", &["xsan_protocol", "xsan_client", "xsan_nodekit"]),
+    ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_transfer"]),
+    ("csi", "xsan_csi", &["xsan_protocol", "xsan_client", "xsan_common"]),
     ("tests", "xsan_tests", &["xsan_protocol", "xsan_trust"]),
 ];
 
@@ -116,8 +105,12 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
 const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "group_map", "hash", "stats"];
 
 /// The deterministic core. It must not use a clock, a file, a socket, a random number or a thread.
-const CORE: &[&str] =
-    &["dataplane/src/replication", "dataplane/src/store", "controlplane/core/src", "metadata/core/src"];
+const CORE: &[&str] = &[
+    "dataplane/src/replication",
+    "dataplane/src/store",
+    "controlplane/core/src",
+    "services/metadata/core/src",
+];
 const CORE_FORBIDDEN: &[&str] = &[
     "Instant::now",
     "SystemTime",
@@ -263,14 +256,15 @@ fn programs_write_through_the_output_module() {
             }
         }
     }
-    assert_none("print macros; use xsan_nodekit::output", &broken);
+    assert_none("print macros; use xsan_common::logging::output", &broken);
 }
 
 /// The generated services have default methods for mocks. So the compiler does not notice a missing handler.
 #[test]
 fn every_call_has_a_handler() {
-    let is_api =
-        |file: &Source| ["controlplane/src/api", "metadata/src"].iter().any(|api| file.name.starts_with(api));
+    let is_api = |file: &Source| {
+        ["controlplane/src/api", "services/metadata/src"].iter().any(|api| file.name.starts_with(api))
+    };
     let is_handler = |file: &Source| is_api(file) && !file.is_tests();
     let starts = [
         "{",

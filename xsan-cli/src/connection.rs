@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args, CommandFactory, Parser};
 use xsan_client::{Address, ControlClient, Credentials, Options};
-use xsan_nodekit::sockets::local_api;
+use xsan_common::net::sockets::local_api;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 
 use crate::failure::Failure;

@@ -7,8 +7,9 @@ use std::process::ExitCode;
 
 use serde_json::json;
 use xsan_client::{ClientError, CredentialsError, ObjectError, VolumeError};
-use xsan_nodekit::config::ConfigError;
-use xsan_nodekit::{exit, output};
+use xsan_common::config::ConfigError;
+use xsan_common::logging::output;
+use xsan_common::process::exit;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_transfer::TransferError;

@@ -6,8 +6,8 @@ use std::fmt::Display;
 
 use comfy_table::{CellAlignment, ContentArrangement, Table};
 use time::UtcDateTime;
-use xsan_nodekit::output::escape;
-use xsan_nodekit::size::{Amount, Size};
+use xsan_common::config::size::{Amount, Size};
+use xsan_common::logging::output::escape;
 
 /// The title of a column. Number columns are aligned to the right.
 #[derive(Clone, Copy, Debug)]

@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
+use xsan_common::config::NodeConfig;
+use xsan_common::net::sockets::META_SOCKET;
 use xsan_meta_core::files::{DIRECTORY, REGULAR, ROOT};
 use xsan_meta_core::proto::MakeName;
 use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::META_SOCKET;
 use xsan_tests::cluster::node::Node;
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::objects::service_node;

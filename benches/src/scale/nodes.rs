@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 use xsan_protocol::limits::GROUPS_PER_POOL_MAX;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};

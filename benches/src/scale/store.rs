@@ -4,8 +4,8 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use xsan_nodekit::size::Amount;
-use xsan_nodekit::space::free_bytes;
+use xsan_common::config::size::Amount;
+use xsan_common::host::space::free_bytes;
 use xsan_protocol::map::ClusterMap;
 use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE};
 use xsan_tests::cluster::Cluster;

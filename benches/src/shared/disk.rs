@@ -14,7 +14,7 @@ pub type Load = (&'static str, &'static str, u32);
 
 /// One pass over `size` bytes. Each job has other random offsets.
 pub fn job((pattern, block_size, depth): Load, uri: &str, size: u64) -> Job<'_> {
-    let seed = u64::from(xsan_nodekit::random::number() as u32);
+    let seed = u64::from(xsan_common::host::random::number() as u32);
     Job { pattern, block_size, depth, ..Job::plain(uri, size, seed) }
 }
 

@@ -3,8 +3,8 @@
 //! The file describes a cluster with a new number, and nodes with new identities. So no earlier data directory can
 //! take part in it, and no node's private key has to leave its host.
 
+use xsan_common::host::random;
 use xsan_control_core::state::error::Refusal;
-use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BackUpStateReply, StateBackup, StateSaved};
 use xsan_trust::Key;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use tonic::transport::Uri;
+use xsan_common::host::random;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddBucket, Command, RemoveKey};
 use xsan_control_core::state::error::StateError;
-use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus, Webhook};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
+use xsan_common::host::random;
 use xsan_control_core::schedule::is_scheduled_name;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, KnownFileSnapshot, NewFileSnapshot};
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::file_snapshots::FileSnapshot;
-use xsan_nodekit::random;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus};

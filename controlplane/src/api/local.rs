@@ -12,7 +12,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
-use xsan_nodekit::accounts;
+use xsan_common::host::accounts;
 use xsan_protocol::proto::Role;
 use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_trust::{Proof, Stream, pass};

@@ -42,7 +42,7 @@ fn command(context: &Context, (id, term): (u64, u64), step: Step) -> Command {
         id,
         term,
         unix_ms: unix_ms(),
-        request: xsan_nodekit::random::number(),
+        request: xsan_common::host::random::number(),
         default_replica_count: context.default_replica_count.into(),
         step: Some(step),
     };
@@ -137,7 +137,7 @@ pub async fn create(
             }
             None => {
                 let new = Create { name: name.clone(), peer, settings, members: Some(members) };
-                commit(context, (xsan_nodekit::random::number(), 0), Step::Create(new)).await?
+                commit(context, (xsan_common::host::random::number(), 0), Step::Create(new)).await?
             }
         };
     Ok(MirrorStatus { left_out, ..status_of(&state, &name)? })

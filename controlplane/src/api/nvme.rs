@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use xsan_common::host::random;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddNvmeHost, Command, ExportVolume, UnexportVolume};
 use xsan_control_core::state::error::StateError;
-use xsan_nodekit::random;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::limits::NVME_NETWORKS_MAX;
 use xsan_protocol::nvme::{self, PATHS, Secret, UUID_BYTES};

@@ -168,7 +168,7 @@ impl Rounds<'_> {
                         && let Err(error) =
                             self.context.handle.propose_and_apply(Command::MarkQuota(mark)).await
                     {
-                        xsan_nodekit::warn_limited!(
+                        xsan_common::warn_limited!(
                             code = error.code().number(),
                             "the use of a quota is not recorded yet: {error}"
                         );

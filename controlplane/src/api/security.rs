@@ -48,7 +48,7 @@ pub async fn confirm_roster(context: Context) {
         {
             match security.directory().mark_current() {
                 Ok(()) => return,
-                Err(error) => xsan_nodekit::warn_limited!(
+                Err(error) => xsan_common::warn_limited!(
                     "clients on the network wait, because the roster keeps its mark: {error}"
                 ),
             }

@@ -100,7 +100,7 @@ pub async fn take_any(
         let (volume, own) = name.split_once('@').ok_or_else(invalid)?;
         snapshots.push((context.volume_id(volume).await?, own.to_owned()));
     }
-    let request = xsan_nodekit::random::number();
+    let request = xsan_common::host::random::number();
     let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
     context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new.into()))).await?;
     let state = wait_for_end(context, request).await;
@@ -183,7 +183,7 @@ pub async fn clone(
     request: proto::CloneSnapshotRequest,
 ) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, &request.snapshot).await?;
-    let (name, request) = (request.name, xsan_nodekit::random::number());
+    let (name, request) = (request.name, xsan_common::host::random::number());
     let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
     context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::time::timeout;
+use xsan_common::host::random;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
-use xsan_nodekit::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};

@@ -65,7 +65,7 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
             .collect(),
         snapshots,
         reported_unix_ms: unix_ms(),
-        request: xsan_nodekit::random::number(),
+        request: xsan_common::host::random::number(),
         ..proto::Task::default()
     };
     let begin = BeginTask { task: Some(task), create: create.map(Into::into), replaces, replaces_reports };

@@ -57,7 +57,7 @@ pub fn new_volume(context: &Context, request: proto::CreateVolumeRequest) -> Res
         access,
         durability_is_given: request.durability_is_given && level >= FeatureLevel::POLICIES,
         created_unix_ms: unix_ms(),
-        request: xsan_nodekit::random::number(),
+        request: xsan_common::host::random::number(),
         group_count: GROUPS_PER_POOL,
     })
 }

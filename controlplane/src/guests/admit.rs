@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::timeout;
+use xsan_common::host::process::{self, Program, Qemu};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::{HOST_HEARD, LEADER_WAIT};
-use xsan_nodekit::process::{self, Program, Qemu};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};

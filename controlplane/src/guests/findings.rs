@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::clients::is_connected;
-use xsan_nodekit::process;
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::{HoldMode, HostFinding, VolumeClient};
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
-use xsan_nodekit::process;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::{Hold, HoldMode, HoldOrigin};
 

@@ -6,11 +6,11 @@
 //! and ends the earlier one before its first write. The source cannot write after that, even if it is continued.
 
 use tokio::time::timeout;
+use xsan_common::host::process::Qemu;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::LEADER_WAIT;
-use xsan_nodekit::process::Qemu;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Access;
 use xsan_protocol::proto::command::TakeHold;

@@ -6,10 +6,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::clients::is_connected;
 use xsan_control_core::state::command::{ClientOfVolume, Command};
-use xsan_nodekit::process;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;

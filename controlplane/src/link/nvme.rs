@@ -59,7 +59,7 @@ impl LinkServer {
                 let command =
                     Command::ReportNvme(ReportNvme { node: node.0, incarnation: incarnation.0, report });
                 if let Err(error) = self.handle.propose(command).await {
-                    xsan_nodekit::warn_limited!(
+                    xsan_common::warn_limited!(
                         code = error.code().number(),
                         "the paths of NVMe hosts are not recorded yet: {error}"
                     );

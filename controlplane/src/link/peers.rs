@@ -68,7 +68,7 @@ fn holder_of(socket: &str) -> Option<u32> {
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let mut pids: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     pids.sort_unstable();
-    pids.into_iter().rev().find(|pid| xsan_nodekit::process::has_open(*pid, socket))
+    pids.into_iter().rev().find(|pid| xsan_common::host::process::has_open(*pid, socket))
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ impl OwnAddress {
                 let answers =
                     join_all(heard_of.into_iter().map(|address| self.introduce(address, &state))).await;
                 if !is_known && !answers.is_empty() && answers.iter().all(Option::is_none) {
-                    xsan_nodekit::warn_limited!(
+                    xsan_common::warn_limited!(
                         "this node has a new address, and no other node answers; if they have new ones too, name them with xsan-node --peers"
                     );
                 }

@@ -7,17 +7,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_common::config::size::{Amount, Size};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
-use xsan_nodekit::size::{Amount, Size};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::placement::Domain;
-use xsan_protocol::policy::Media;
-use xsan_protocol::policy::Spread;
+use xsan_protocol::policy::{Media, Spread};
 use xsan_protocol::proto::{ObjectStore, UsableSpace};
 use xsan_protocol::units::BLOCK_SIZE;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::timeout;
-use xsan_nodekit::logging::{Process, file_of};
+use xsan_common::logging::{Process, file_of};
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::{self, LogFile};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, timeout};
+use xsan_common::config::size::Size;
+use xsan_common::rates::tenants::GRANTS_VALID_NS;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::META_SILENT_MAX;
-use xsan_nodekit::size::Size;
-use xsan_nodekit::tenants::GRANTS_VALID_NS;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;

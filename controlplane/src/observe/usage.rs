@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use tokio::time::{Instant, timeout, timeout_at};
+use xsan_common::config::size::Size;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
-use xsan_nodekit::size::Size;
 use xsan_protocol::ids::{Layer, Lineage, NodeId};
 use xsan_protocol::map::{Pool, Volume};
 use xsan_protocol::objects::volume_label;

@@ -135,7 +135,7 @@ impl Probes {
     }
 
     async fn probe_datagram(&self, node: NodeId, address: SocketAddr, asks_back: bool) -> Measured {
-        let (number, (answer, answered)) = (xsan_nodekit::random::number(), oneshot::channel());
+        let (number, (answer, answered)) = (xsan_common::host::random::number(), oneshot::channel());
         self.lock().unanswered.insert(number, answer);
         let probe =
             proto::Probe { from: self.0.handle.node().0, to: node.0, number, is_answer: false, asks_back };

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
+use xsan_common::net::sockets::unacknowledged_bytes;
 use xsan_control_core::links::prober::Outcome;
 use xsan_control_core::timing::PROBE_WAIT;
-use xsan_nodekit::sockets::unacknowledged_bytes;
 use xsan_protocol::probe::{BYTES_MAX, END, GREETING};
 use xsan_protocol::proto::LinkFault;
 

@@ -468,7 +468,7 @@ impl RaftHandle {
 
     /// Stops Raft's tasks.
     pub async fn shutdown(&self) {
-        xsan_nodekit::logging::on_raft_stop();
+        xsan_common::logging::on_raft_stop();
         if self.raft.shutdown().await.is_err() {
             tracing::warn!("Raft's main task had failed before it was stopped");
         }

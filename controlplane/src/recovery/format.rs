@@ -3,7 +3,7 @@
 //! The node's own log decides, because the cluster may not answer. A group cannot go on without its only copy, so that
 //! log is still right about such a group.
 
-use xsan_nodekit::config::{Identities, NodeConfig};
+use xsan_common::config::{Identities, NodeConfig};
 use xsan_protocol::ids::StoreId;
 
 use super::RecoveryError;

@@ -16,9 +16,9 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message;
+use xsan_common::config::NodeConfig;
+use xsan_common::logging::output;
 use xsan_control_core::state::ClusterState;
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::output;
 use xsan_protocol::backup::INVENTORY_FILE;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;

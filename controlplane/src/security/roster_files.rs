@@ -34,7 +34,7 @@ impl Security {
             let version = roster.version;
             let is_done = self.step(roster).await.unwrap_or_else(|error| {
                 let path = self.directory().path().display().to_string();
-                xsan_nodekit::warn_limited!(path, "the node cannot follow the cluster's keys: {error}");
+                xsan_common::warn_limited!(path, "the node cannot follow the cluster's keys: {error}");
                 false
             });
             let changed = state.wait_for(|state| state.roster().version != version);
@@ -149,7 +149,7 @@ impl Security {
             if let Some(roster) = newest.max_by_key(|roster| roster.version)
                 && let Err(error) = self.save(roster).await
             {
-                xsan_nodekit::warn_limited!("the roster of another node is not saved: {error}");
+                xsan_common::warn_limited!("the roster of another node is not saved: {error}");
             }
         }
     }

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, ReadBuf};
 use xsan_client::view::id;
 use xsan_client::{Download, GetOptions, ObjectError, PutOptions};
-use xsan_nodekit::random;
+use xsan_common::host::random;
 use xsan_protocol::error::Code;
 use xsan_trust::Peer;
 

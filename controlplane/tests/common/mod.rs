@@ -9,11 +9,11 @@ use tokio::io::BufReader;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
+use xsan_common::config::Startup;
 use xsan_control_core::time::BootTime;
 use xsan_controlplane::link::frame;
 use xsan_controlplane::node::{ControlNode, Settings};
 use xsan_controlplane::raft::log_store::RaftIdentity;
-use xsan_nodekit::config::Startup;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::map::ClusterMap;
@@ -38,7 +38,7 @@ pub fn settings(directory: &Path, number: u8, startup: Startup) -> Settings {
         log_file: None,
         smart_command: None,
         local_api: None,
-        web: xsan_nodekit::config::Web { port: 0, ..Default::default() },
+        web: xsan_common::config::Web { port: 0, ..Default::default() },
         founding_of_stores: 0,
         identity: RaftIdentity { instance: 1, node: if startup == Startup::Init { 1 } else { 0 } },
         startup,

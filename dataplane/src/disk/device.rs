@@ -172,7 +172,7 @@ impl FileDevice {
     pub fn can_discard(&self) -> bool {
         let number = self.file.metadata().ok().filter(|_| !self.is_file).map(|metadata| metadata.rdev());
         let limit =
-            number.map(|number| xsan_nodekit::host::disk_directory(number).join("queue/discard_max_bytes"));
+            number.map(|number| xsan_common::host::disk_directory(number).join("queue/discard_max_bytes"));
         limit.and_then(|limit| std::fs::read_to_string(limit).ok()).is_some_and(|bytes| bytes.trim() != "0")
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::AsFd;
 
 use io_uring::IoUring;
-use xsan_nodekit::host;
+use xsan_common::host;
 
 use crate::disk::os;
 

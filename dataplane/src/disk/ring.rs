@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 
-use xsan_nodekit::host;
+use xsan_common::host;
 use xsan_protocol::disk::superblock::OFFSETS;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;

@@ -34,7 +34,7 @@ impl WriteCache {
     /// The kernel's report about a block device.
     pub(super) fn of_block_device(device: &File) -> Self {
         let Ok(number) = device.metadata().map(|metadata| metadata.rdev()) else { return Self::Volatile };
-        Self::of_queue(&xsan_nodekit::host::disk_directory(number).join("queue"))
+        Self::of_queue(&xsan_common::host::disk_directory(number).join("queue"))
     }
 
     fn of_queue(queue: &Path) -> Self {

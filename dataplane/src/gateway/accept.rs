@@ -113,7 +113,7 @@ async fn next<T>(accept: impl AsyncFn() -> io::Result<T>, stop: &Notify) -> Opti
         match race(accepted, stopped).await? {
             Ok(connection) => return Some(connection),
             Err(error) => {
-                xsan_nodekit::warn_limited!(%error, "a client's connection was not accepted");
+                xsan_common::warn_limited!(%error, "a client's connection was not accepted");
                 monoio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -144,7 +144,7 @@ pub(super) fn tcp_stream(socket: OwnedFd, peer: SocketAddr) -> io::Result<TcpStr
     let set = set.and_then(|()| stream.set_tcp_keepalive(keepalive.0, keepalive.1, keepalive.2));
     let set = set.and_then(|()| os::set_user_timeout(&stream, SILENCE_MAX));
     if let Err(error) = set {
-        xsan_nodekit::warn_limited!(%peer, %error, "socket options of a client's connection were not set");
+        xsan_common::warn_limited!(%peer, %error, "socket options of a client's connection were not set");
     }
     Ok(stream)
 }

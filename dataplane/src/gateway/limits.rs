@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use xsan_nodekit::tenants::Cost;
-use xsan_nodekit::token_bucket::TokenBucket;
+use xsan_common::rates::tenants::Cost;
+use xsan_common::rates::token_bucket::TokenBucket;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Limits;
 use xsan_protocol::units::UNIT_SIZE;

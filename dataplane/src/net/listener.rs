@@ -52,7 +52,7 @@ pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
         match listener.accept().await {
             Ok(accepted) => return accepted,
             Err(error) => {
-                xsan_nodekit::warn_limited!(%error, "a connection could not be accepted");
+                xsan_common::warn_limited!(%error, "a connection could not be accepted");
                 monoio::time::sleep(backoff.next_delay()).await;
             }
         }

@@ -16,23 +16,20 @@ mod opening;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{ConfigError, NodeConfig};
-use xsan_nodekit::tenants::Tenants;
+use xsan_common::config::{ConfigError, NodeConfig};
+use xsan_common::rates::tenants::Tenants;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BootId, Incarnation, ShardIndex, StoreId};
-use xsan_protocol::map;
-use xsan_protocol::proto;
+use xsan_protocol::{map, proto};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Trust, certificates};
 
 use super::devices::{DeviceCommand, DeviceManager, DeviceSet};
 use super::failures::Failures;
-use super::incarnation;
 use super::link::{self, LinkSender};
 use super::mailbox::{Inbox, MeshEnd, mesh};
 use super::sockets::{self, ClientSockets, Inherited};
@@ -42,6 +39,7 @@ use super::topology::{self, Core};
 use super::transport::ShardTransport;
 use super::{
     Admissions, Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard,
+    incarnation,
 };
 use crate::disk::buffers::BufferPool;
 use crate::disk::driver::{self, NoIoUring};

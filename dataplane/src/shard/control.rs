@@ -3,13 +3,12 @@
 //! The shard's turn drives it, and other shards reach it by messages. Knows no group, store or socket.
 //! It passes each question of the control process to every shard and combines their reports into one answer.
 
-use std::collections::BTreeSet;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use xsan_nodekit::tenants::Tenants;
+use xsan_common::rates::tenants::Tenants;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, ShardIndex, VolumeId};
 use xsan_protocol::map::{ClusterMap, MapError, Volume};

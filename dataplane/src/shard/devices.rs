@@ -18,7 +18,7 @@ mod survey;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use xsan_nodekit::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
+use xsan_common::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};

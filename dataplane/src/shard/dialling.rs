@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::open_files;
+use xsan_common::process::open_files;
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::ids::{Incarnation, ShardIndex};
 use xsan_protocol::map::ClusterMap;

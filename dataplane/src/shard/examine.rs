@@ -6,18 +6,17 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{NodeConfig, Role, Storage};
-use xsan_nodekit::findings::{Examination, Finding};
-use xsan_nodekit::host;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::config::{NodeConfig, Role, Storage};
+use xsan_common::host;
+use xsan_common::host::findings::{Examination, Finding};
 use xsan_protocol::error::Code;
 use xsan_protocol::units::PAGE_SIZE;
 
 use super::devices::NodeKeys;
 use super::memory::Needs;
-use super::nearness;
 use super::stores::STORE_BYTES_MIN;
-use super::topology;
+use super::{nearness, topology};
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
 use crate::disk::driver::NoIoUring;
@@ -294,7 +293,7 @@ fn propose_cores(config: &NodeConfig) -> Option<String> {
 
 #[cfg(test)]
 mod polling_tests {
-    use xsan_nodekit::findings::Verdict;
+    use xsan_common::host::findings::Verdict;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use xsan_nodekit::config;
+use xsan_common::config;
 use xsan_protocol::ids::{Incarnation, StoreId};
 
 use crate::store::StoreMark;

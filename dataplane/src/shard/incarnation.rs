@@ -19,7 +19,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
-use xsan_nodekit::config;
+use xsan_common::config;
 use xsan_protocol::ids::Incarnation;
 
 /// File with the last number used, in decimal.

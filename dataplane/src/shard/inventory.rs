@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use xsan_nodekit::config::{self, NodeConfig};
+use xsan_common::config::{self, NodeConfig};
 use xsan_protocol::backup::INVENTORY_FILE;
 use xsan_protocol::ids::{BlockKey, Incarnation, Version};
 use xsan_protocol::proto::{Inventory, LayerEnd, StateBackup, StoreInventory};

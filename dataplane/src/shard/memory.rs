@@ -3,9 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
-use xsan_nodekit::config::DataPlane;
-use xsan_nodekit::host;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::DataPlane;
+use xsan_common::config::size::Amount;
+use xsan_common::host;
 
 use crate::store::{BYTES_PER_INDEX_BYTE, StoreMemory};
 

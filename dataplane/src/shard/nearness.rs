@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-use xsan_nodekit::config::{Device, NodeConfig, Role};
-use xsan_nodekit::host;
+use xsan_common::config::{Device, NodeConfig, Role};
+use xsan_common::host;
 
 /// The NUMA node of each capacity device, and that of the network card, as far as they are known.
 pub fn of(config: &NodeConfig, devices: &[Device]) -> (Vec<Option<usize>>, Option<usize>) {

@@ -2,7 +2,7 @@
 //!
 //! `boot` and the thread of the devices add and close stores, and give them read caches.
 
-use xsan_nodekit::config::Media;
+use xsan_common::config::Media;
 use xsan_protocol::disk::superblock::Extent;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;

@@ -11,8 +11,8 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use monoio::net::{TcpListener, UnixListener};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::sockets::{
+use xsan_common::config::NodeConfig;
+use xsan_common::net::sockets::{
     InheritedSocket, NBD_TCP, NBD_UNIX, NVME_TCP, listen_for_guests, listen_for_nvme,
 };
 

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use xsan_nodekit::config::{Device as Listed, Media, WriteCache};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::config::{Device as Listed, Media, WriteCache};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ShardIndex, StoreId};
 use xsan_protocol::{map, proto};

@@ -155,7 +155,7 @@ impl Connections {
         loop {
             let (stream, from) = listener::accept(&listener).await;
             if self.open.get() >= self.open_max {
-                xsan_nodekit::warn_limited!(
+                xsan_common::warn_limited!(
                     max = self.open_max,
                     %from,
                     "a connection was refused: network.max_connections are open"
@@ -182,12 +182,12 @@ impl Connections {
 
     fn on_refused(&self, from: SocketAddr, error: &ConnectionError) {
         if matches!(error, ConnectionError::Refused(Code::NodeIdTaken)) {
-            return xsan_nodekit::warn_limited!(
+            return xsan_common::warn_limited!(
                 %from,
                 "a caller has the id of this node: it is a copy, or this node has taken the old address of another"
             );
         }
-        xsan_nodekit::warn_limited!(%from, %error, "a connection was not accepted");
+        xsan_common::warn_limited!(%from, %error, "a connection was not accepted");
         let Guard { trust, audit } = &self.guard;
         match error {
             ConnectionError::NoNode(caller) => audit.refusal(caller, "Shard", "", Code::Denied),

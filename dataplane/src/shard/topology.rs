@@ -8,7 +8,7 @@ use core_affinity::CoreId;
 use hwlocality::Topology;
 use hwlocality::memory::binding::{Bytes, MemoryBindingFlags, MemoryBindingPolicy};
 use hwlocality::object::types::ObjectType;
-use xsan_nodekit::config::{DeviceChanges, NodeConfig, Numa};
+use xsan_common::config::{DeviceChanges, NodeConfig, Numa};
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::SHARDS_MAX;
 

@@ -25,7 +25,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_nodekit::tenants::{Tenant, Tenants};
+use xsan_common::rates::tenants::{Tenant, Tenants};
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::checksum::page_checksums;
 use xsan_protocol::error::{Code, Retry};

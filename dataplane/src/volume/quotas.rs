@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use xsan_nodekit::tenants::{Tenant, Tenants};
+use xsan_common::rates::tenants::{Tenant, Tenants};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config;
+use xsan_common::config;
 use xsan_protocol::ids::{MapVersion, VolumeId};
 
 use super::ledger::{Ledger, Line};
@@ -61,7 +61,7 @@ fn run(ledger: &Ledger, file: &Path, lines: Vec<Line>) {
         let wanted = (lost_in, review.lines);
         if saved.as_ref() != Some(&wanted) {
             if let Err(error) = config::replace(file, encode(review.version, &wanted.1).as_bytes()) {
-                xsan_nodekit::warn_limited!(file = %file.display(), %error, "the file cannot be saved, so writes of new clients are flushed at once");
+                xsan_common::warn_limited!(file = %file.display(), %error, "the file cannot be saved, so writes of new clients are flushed at once");
                 saved = None;
                 thread::sleep(TICK);
                 continue;

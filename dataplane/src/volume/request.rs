@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use xsan_nodekit::tenants::Tenant;
+use xsan_common::rates::tenants::Tenant;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
 use xsan_protocol::limits::IO_TIMEOUT;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use xsan_nodekit::process::{Program, parent_of, run_of};
+use xsan_common::host::process::{Program, parent_of, run_of};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::ClusterMap;
 

@@ -11,10 +11,9 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Context, Poll, Service, http};
 use tonic::server::{NamedService, UnaryService};
 use tonic::{Request, Response, Status};
-use xsan_nodekit::config::Level;
+use xsan_common::config::Level;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::JoinRequest;
-use xsan_protocol::proto::{ErrorDetail, JoinReply};
+use xsan_protocol::proto::{ErrorDetail, JoinReply, JoinRequest};
 
 use super::*;
 
@@ -458,7 +457,7 @@ async fn a_join_to_a_dead_address_leaves_nothing_behind() {
     let error = carry_out(join_plan(&host, "127.0.78.4", dead)).await.err().expect("no node at this address");
     assert_eq!(error.code(), Code::JoinAddressDead);
     assert_eq!(error.to_string(), format!("join address {dead}: nothing answers (connection refused)"));
-    assert_eq!(error.exit_code(), xsan_nodekit::exit::UNREACHABLE);
+    assert_eq!(error.exit_code(), xsan_common::process::exit::UNREACHABLE);
     assert!(!host.data_dir().exists());
 }
 

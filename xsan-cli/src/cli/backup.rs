@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use xsan_client::ControlClient;
-use xsan_nodekit::exit;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
+use xsan_common::process::exit;
 use xsan_transfer::backup::{self, Saved};
 
 use super::properties::PropertyOptions;

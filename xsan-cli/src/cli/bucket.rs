@@ -4,8 +4,8 @@ use clap::{ArgGroup, Subcommand, ValueEnum};
 use xsan_client::view::bucket::{BucketInfoView, BucketView, PlanView};
 use xsan_client::view::json;
 use xsan_client::{ControlClient, ObjectClient};
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Retry;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{

@@ -1,7 +1,7 @@
 //! Text about cold data, for policies, volumes, buckets and file systems.
 
 use xsan_client::view::cold::{cold_media, erasure};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 use xsan_protocol::cold::COLD_AFTER_MS_DEFAULT;
 use xsan_protocol::proto::{ErasureCode, Footprint, Policy};
 

@@ -11,9 +11,9 @@ use xsan_client::view::device::DeviceView;
 use xsan_client::view::json;
 use xsan_client::view::node::PlanView;
 use xsan_client::{ClientError, ControlClient, Refusal};
-use xsan_nodekit::exit;
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
+use xsan_common::process::exit;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::Args;
 use xsan_client::view::device::BeaconView;
 use xsan_client::view::json;
-use xsan_nodekit::beacon::{self, Listener, Network};
+use xsan_common::net::beacon::{self, Listener, Network};
 use xsan_protocol::error::Code;
 
 use super::setup::host_failure;

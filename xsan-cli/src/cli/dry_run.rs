@@ -1,7 +1,7 @@
 //! Shows what a change of a volume or policy would do.
 
 use xsan_client::view::cold::failures_survived;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 use xsan_protocol::proto::MovePlan;
 
 use crate::text::{age, count, facts, interval};

@@ -9,8 +9,8 @@ use xsan_client::view::file_system::{FileSystemInfoView, FileSystemView};
 use xsan_client::view::json;
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::{ClientError, ControlClient, ObjectClient};
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Footprint, ObjectStoreStatus, StoreKind};
 

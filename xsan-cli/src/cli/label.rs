@@ -1,7 +1,7 @@
 //! The name of a policy that does not exist. A new volume takes it as a label, as in the first release.
 
 use xsan_client::ControlClient;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 
 use super::{has_user, require};

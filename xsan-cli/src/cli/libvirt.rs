@@ -7,9 +7,9 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::libvirt::{PoolView, allocated_bytes, limit_bytes};
-use xsan_nodekit::config::POOL_DIRECTORY;
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Size;
+use xsan_common::config::POOL_DIRECTORY;
+use xsan_common::config::size::Size;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{ListPoolReply, Volume};
 
 use crate::failure::{About, Failure};

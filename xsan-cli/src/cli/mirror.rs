@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep};
 use xsan_client::view::json;
 use xsan_client::view::mirror::MirrorView;
 use xsan_client::{ClientError, ControlClient};
-use xsan_nodekit::exit;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
+use xsan_common::process::exit;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::{
@@ -210,7 +210,7 @@ pub struct Pace {
     rate: Option<u64>,
 }
 
-fn rate(text: &str) -> Result<u64, xsan_nodekit::size::SizeError> {
+fn rate(text: &str) -> Result<u64, xsan_common::config::size::SizeError> {
     if text == "off" { Ok(0) } else { values::rate(text) }
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use xsan_client::ControlClient;
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
 use xsan_protocol::proto::ByteRange;
 
 use crate::failure::{About, Failure};

@@ -7,7 +7,7 @@ use std::io::{self, BufRead, IsTerminal};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xsan_nodekit::output;
+use xsan_common::logging::output;
 
 mod audit;
 mod backup;

@@ -4,7 +4,8 @@ use clap::{Subcommand, ValueEnum};
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::node::{NodeView, PlanView};
-use xsan_nodekit::{exit, size};
+use xsan_common::config::size;
+use xsan_common::process::exit;
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest, Voting};
 

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::nvme::{ConnectView, ExportView, HostView};
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
 use xsan_protocol::proto::{AddNvmeHostRequest, NvmeHostStatus};
 
 use super::{NoQuestion, has_user, require, secret};

@@ -10,7 +10,7 @@ use clap::Subcommand;
 use xsan_client::view::json;
 use xsan_client::view::object::{DeletedView, ObjectView, TransferView};
 use xsan_client::{ControlClient, GetOptions, ObjectClient, PutOptions};
-use xsan_nodekit::output::notes;
+use xsan_common::logging::output::notes;
 
 use super::NoQuestion;
 use super::stdout::is_standard_output;

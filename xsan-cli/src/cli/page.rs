@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 use xsan_client::ControlClient;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_trust::{certificates, ticket, write_private};
 

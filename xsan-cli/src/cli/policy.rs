@@ -11,8 +11,8 @@ use xsan_client::view::policy::{
 };
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::volume::durability;
-use xsan_nodekit::config;
-use xsan_nodekit::output::note;
+use xsan_common::config;
+use xsan_common::logging::output::note;
 use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::policy;
 use xsan_protocol::proto::{

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::output::replace_line;
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
+use xsan_common::logging::output::replace_line;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

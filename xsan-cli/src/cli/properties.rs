@@ -1,7 +1,7 @@
 //! Options for the properties of volumes. Policies have some of them too.
 
 use clap::ValueEnum;
-use xsan_nodekit::size::{self, Size};
+use xsan_common::config::size::{self, Size};
 use xsan_protocol::limits::{REPLICAS_MAX, VOLUME_BYTES_MAX};
 use xsan_protocol::proto::{Access as AccessMessage, Durability as Message, LimitsChange};
 use xsan_protocol::units::SECTOR_SIZE;

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::quota::TenantQuotaView;
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::SetTenantQuotaRequest;
 
 use super::properties::{count_or_off, rate_or_off};

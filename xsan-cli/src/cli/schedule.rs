@@ -1,6 +1,6 @@
 //! The snapshots that a new schedule would delete: the options, the question and the text of `policy set` and `volume set`.
 
-use xsan_nodekit::output::notes;
+use xsan_common::logging::output::notes;
 use xsan_protocol::proto::ExpiringSnapshot;
 
 use super::{has_user, require};

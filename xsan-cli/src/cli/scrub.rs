@@ -5,7 +5,7 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::scrub::{StatusView, total};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 use xsan_protocol::ids::{GroupId, PoolId};
 use xsan_protocol::proto::{
     GroupScrub, ScrubFindings, ScrubResult, ScrubStatusReply, StartScrubRequest, StopScrubRequest,

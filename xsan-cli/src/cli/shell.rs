@@ -6,7 +6,8 @@
 use std::io::{self, BufRead, IsTerminal, Read};
 
 use xsan_client::ControlClient;
-use xsan_nodekit::{exit, output};
+use xsan_common::logging::output;
+use xsan_common::process::exit;
 use xsan_transfer::TransferError;
 
 use crate::failure::{Failure, Shown, print};

@@ -5,7 +5,7 @@ use serde_json::json;
 use xsan_client::view::json;
 use xsan_client::view::snapshot::SnapshotView;
 use xsan_client::{ControlClient, once_closed};
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
 use xsan_protocol::proto::SnapshotStatus;
 
 use super::confirm;

@@ -9,7 +9,7 @@ use xsan_client::view::service::{CallView, ServiceView};
 use xsan_client::view::stats::{CacheView, ColdView, FlowView, StatsView, UseView, measure, silent};
 use xsan_client::view::{json, value};
 use xsan_client::{ControlClient, ObjectClient};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 
 use crate::failure::{Failure, print};
 use crate::measure::{KindOptions, Sample, Subject, silent_gateways_note};

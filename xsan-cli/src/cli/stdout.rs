@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use xsan_nodekit::output::escape_lines;
+use xsan_common::logging::output::escape_lines;
 
 use crate::failure::Failure;
 

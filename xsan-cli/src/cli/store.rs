@@ -1,7 +1,7 @@
 //! The parts that `bucket` and `fs` share: both lie in an object store, which has a policy and a service.
 
 use xsan_client::ControlClient;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{
     ExpiringSnapshot, Footprint, MovePlan, ObjectStoreStatus, SetStorePolicyRequest, StoreKind,
 };

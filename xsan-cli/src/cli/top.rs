@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::load::{LoadView, RateView};
-use xsan_nodekit::output::escape;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::escape;
 
 use super::signals;
 use super::values::interval;

@@ -1,12 +1,11 @@
 //! Connects `xsan_transfer` to this process: to its terminal, signals, standard streams and environment.
 
-use std::env;
-use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{env, io};
 
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_transfer::backup::{S3Keys, S3Settings};
 use xsan_transfer::{Cancellations, HttpSettings, Location, Monitor, Notice, Observer, Stage};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use xsan_nodekit::size;
+use xsan_common::config::size;
 use xsan_protocol::cold::{COLD_AFTER_MS, ErasureCode};
 use xsan_protocol::proto::{self, SnapshotRule, SnapshotRules};
 

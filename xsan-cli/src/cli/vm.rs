@@ -5,7 +5,7 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::vm::{VmSnapshotView, VmView, mode_name};
-use xsan_nodekit::output::escape;
+use xsan_common::logging::output::escape;
 use xsan_protocol::proto::{AttachDiskRequest, HoldStatus, ListGuestsReply};
 
 use super::snapshot;

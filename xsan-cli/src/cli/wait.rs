@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::exit;
+use xsan_common::process::exit;
 
 use super::values::interval;
 use crate::failure::{Failure, Shown};

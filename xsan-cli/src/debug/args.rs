@@ -118,7 +118,7 @@ pub enum BlockError {
     #[error("write VOLUME:INDEX or VOLUME@BYTE, for example vm-1:17 or vm-1@68MiB")]
     Malformed,
     #[error("{0}")]
-    Offset(xsan_nodekit::size::SizeError),
+    Offset(xsan_common::config::size::SizeError),
 }
 
 impl FromStr for Block {
@@ -129,7 +129,7 @@ impl FromStr for Block {
         let (volume, index) = if let Some((volume, index)) = text.rsplit_once(':') {
             (volume, index.parse().map_err(|_| BlockError::Malformed)?)
         } else if let Some((volume, offset)) = text.rsplit_once('@') {
-            let byte = xsan_nodekit::size::parse(offset).map_err(BlockError::Offset)?;
+            let byte = xsan_common::config::size::parse(offset).map_err(BlockError::Offset)?;
             (volume, byte / BLOCK_SIZE as u64)
         } else {
             return Err(BlockError::Malformed);

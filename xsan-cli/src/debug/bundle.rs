@@ -22,7 +22,7 @@ use xsan_client::view::vm::VmView;
 use xsan_client::view::volume::VolumeView;
 use xsan_client::view::{scrub, value};
 use xsan_client::{ClientError, ControlClient};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 
 use crate::failure::Failure;

@@ -3,8 +3,9 @@
 use xsan_client::view::file::CheckView;
 use xsan_client::view::json;
 use xsan_client::{ControlClient, ObjectClient};
-use xsan_nodekit::size::Amount;
-use xsan_nodekit::{exit, output};
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output;
+use xsan_common::process::exit;
 use xsan_protocol::proto::FileSystemCheck;
 
 use crate::failure::{About, Failure, Shown};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use xsan_client::{ObjectClient, view};
-use xsan_nodekit::exit;
+use xsan_common::process::exit;
 use xsan_protocol::feature::FeatureLevel;
 
 mod args;

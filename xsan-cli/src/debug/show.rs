@@ -6,7 +6,7 @@ use xsan_client::view::cold::erasure;
 use xsan_client::view::id;
 use xsan_client::view::policy::compression;
 use xsan_client::view::volume::durability;
-use xsan_nodekit::size::{Amount, Size};
+use xsan_common::config::size::{Amount, Size};
 use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
 use xsan_protocol::proto::{
     BlockKeeper, BlockReplica, ClusterMap, ClusterStatusReply, Group, LocateBlockReply, Node, NodePerf,

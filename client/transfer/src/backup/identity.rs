@@ -7,7 +7,7 @@
 //! Invariant: once the volumes or the place have had a backup, only the operator makes another repository known.
 
 use time::UtcDateTime;
-use xsan_nodekit::random;
+use xsan_common::host::random;
 use xsan_protocol::proto::Volume;
 
 use super::error::RepositoryError;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
 use xsan_protocol::error::Code;
 
 /// The encryption of a zip archive, in [`ImageError::Encrypted`].

@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
-use xsan_nodekit::child;
+use xsan_common::process::child;
 
 use super::error::ImageError;
 use super::scratch::Scratch;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use xsan_client::{ControlClient, relay};
-use xsan_nodekit::{accounts, random};
+use xsan_common::host::{accounts, random};
 use xsan_trust::Dialer;
 
 use crate::error::TransferError;

@@ -109,7 +109,7 @@ pub async fn hear(context: &Context, link: &mut PeerLink, peer: &str) -> Result<
                 Ok(true) => drop(commit(context, (summary.id, 0), step).await?),
                 Ok(false) => {}
                 Err(error) => {
-                    xsan_nodekit::warn_limited!("a mirror of peer {peer} is refused: {error}");
+                    xsan_common::warn_limited!("a mirror of peer {peer} is refused: {error}");
                     problems.insert(summary.id, format!("the answer of peer {peer} is refused: {error}"));
                 }
             }

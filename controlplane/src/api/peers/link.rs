@@ -98,7 +98,7 @@ impl PeerLink {
             return Err(silent(site, "was revoked; add it again with a new token and --replace"));
         }
         // A large site is tried in parts, a different one each time.
-        let start = xsan_nodekit::random::number() as usize % site.nodes.len().max(1);
+        let start = xsan_common::host::random::number() as usize % site.nodes.len().max(1);
         let nodes = site.nodes[start..].iter().chain(&site.nodes[..start]);
         let (ask, mut attempts) = (&ask, FuturesUnordered::new());
         for node in nodes {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use xsan_nodekit::size;
+use xsan_common::config::size;
 use xsan_protocol::error::Code;
 use xsan_protocol::units::SECTOR_SIZE;
 

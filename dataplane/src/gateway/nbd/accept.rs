@@ -39,7 +39,7 @@ impl<V: Volumes> Gateway<V> {
                 None => gateway.serve_unix(socket).await,
             };
             if let Err(error) = served {
-                xsan_nodekit::warn_limited!(%error, "NBD connection not accepted");
+                xsan_common::warn_limited!(%error, "NBD connection not accepted");
             }
             drop(place);
         });

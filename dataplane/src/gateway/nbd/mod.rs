@@ -251,7 +251,7 @@ impl<V: Volumes> Gateway<V> {
     ) {
         let Some(connection) = self.counters.enter(self.options.connections_max) else {
             self.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-            xsan_nodekit::warn_limited!(%peer, max = self.options.connections_max, "NBD connection refused");
+            xsan_common::warn_limited!(%peer, max = self.options.connections_max, "NBD connection refused");
             return;
         };
         self.counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
@@ -259,7 +259,7 @@ impl<V: Volumes> Gateway<V> {
             Ok(()) => tracing::debug!(%peer, "NBD connection ended"),
             Err(reason) => {
                 self.counters.broken_connections.fetch_add(1, Ordering::Relaxed);
-                xsan_nodekit::warn_limited!(%peer, %reason, "NBD connection closed");
+                xsan_common::warn_limited!(%peer, %reason, "NBD connection closed");
             }
         }
         drop(connection);

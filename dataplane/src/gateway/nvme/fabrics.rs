@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use xsan_nodekit::random;
+use xsan_common::host::random;
 use xsan_protocol::error::Code;
 use xsan_protocol::nvme::{DISCOVERY_NQN, Secret};
 use xsan_protocol::proto::{NvmeHost, NvmeTable};

@@ -128,12 +128,12 @@ impl Gateway {
             let (counters, max) = (&shared.counters, shared.options.connections_max);
             let Some(connection) = counters.enter(max) else {
                 counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-                return xsan_nodekit::warn_limited!(%peer, max, "NVMe connection refused: raise network.max_connections");
+                return xsan_common::warn_limited!(%peer, max, "NVMe connection refused: raise network.max_connections");
             };
             counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
             if let Err(reason) = queue::serve(&shared, socket, peer).await {
                 counters.broken_connections.fetch_add(1, Ordering::Relaxed);
-                xsan_nodekit::warn_limited!(%peer, %reason, "NVMe connection closed");
+                xsan_common::warn_limited!(%peer, %reason, "NVMe connection closed");
             }
             drop((connection, place));
         });

@@ -87,7 +87,7 @@ pub fn serve<V: Volumes>(remote: Remote<V>, socket: UnixStream) {
             tracing::debug!(%volume, "the connection of a virtual machine ended");
         }
         Err(error) => {
-            xsan_nodekit::warn_limited!(%volume, %error, "the connection of a virtual machine was closed")
+            xsan_common::warn_limited!(%volume, %error, "the connection of a virtual machine was closed")
         }
     }
     let frontend = frontend.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -262,7 +262,7 @@ impl<V: Volumes> Gateway<V> {
                 self.serve(volume, socket, &openers)
             });
             if let Err(error) = served {
-                xsan_nodekit::warn_limited!(%volume, %error, "a virtual machine was not connected");
+                xsan_common::warn_limited!(%volume, %error, "a virtual machine was not connected");
                 monoio::time::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -305,7 +305,7 @@ impl<V: Volumes> Gateway<V> {
         let thread = std::thread::Builder::new().name(format!("vhost-{volume}"));
         let started = thread.spawn(move || frontend::serve(remote, socket));
         if let Err(error) = &started {
-            xsan_nodekit::warn_limited!(%volume, %error, "a virtual machine was not connected");
+            xsan_common::warn_limited!(%volume, %error, "a virtual machine was not connected");
         }
         started.is_ok()
     }
@@ -315,7 +315,7 @@ impl<V: Volumes> Gateway<V> {
         let mut refused = self.0.refused.borrow_mut();
         refused.retain(|_, last| last.elapsed() < REFUSAL_REMEMBERED);
         if refused.insert((connection.volume, connection.pid), Instant::now()).is_none() {
-            xsan_nodekit::warn_limited!(volume = %connection.volume, pid = connection.pid, code = %refusal.code, reason = refusal.reason(), "a virtual machine is refused");
+            xsan_common::warn_limited!(volume = %connection.volume, pid = connection.pid, code = %refusal.code, reason = refusal.reason(), "a virtual machine is refused");
         }
     }
 }

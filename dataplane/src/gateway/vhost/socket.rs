@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use xsan_nodekit::sockets::listen_for_guests;
+use xsan_common::net::sockets::listen_for_guests;
 use xsan_protocol::ids::VolumeId;
 
 const SUFFIX: &str = ".sock";

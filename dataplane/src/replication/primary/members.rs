@@ -305,7 +305,7 @@ impl Primary {
             let wanted = member.diverged || (is_spare && (silent || stalled || flushes));
             if wanted && is_due(member.proposed_ns, PROPOSE_AGAIN_NS * patience, now_ns) {
                 member.proposed_ns = Some(now_ns);
-                xsan_nodekit::warn_limited!(
+                xsan_common::warn_limited!(
                     group = %id, node = %member.node, diverged = member.diverged, silent, stalled, flushes,
                     "proposing to demote a member of the acting set"
                 );

@@ -3,9 +3,9 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
-use xsan_nodekit::config::{ConfigError, FieldError};
-use xsan_nodekit::exit::{code_of, code_of_config};
-use xsan_nodekit::host;
+use xsan_common::config::{ConfigError, FieldError};
+use xsan_common::host;
+use xsan_common::process::exit::{code_of, code_of_config};
 use xsan_protocol::error::Code;
 
 use crate::disk::device::DeviceError;
@@ -55,7 +55,7 @@ pub enum BootError {
 
 impl BootError {
     /// The error code, which separates temporary causes from causes that need an operator.
-    /// `xsan_nodekit::exit::START_ERRORS` uses the code to decide whether the process is restarted.
+    /// `xsan_common::process::exit::START_ERRORS` uses the code to decide whether the process is restarted.
     pub fn code(&self) -> Code {
         match self {
             Self::Topology(TopologyError::Memory { bytes, .. })
@@ -112,7 +112,7 @@ impl BootError {
 mod tests {
     use std::io;
 
-    use xsan_nodekit::exit::{Restart, restart_after};
+    use xsan_common::process::exit::{Restart, restart_after};
 
     use super::*;
 

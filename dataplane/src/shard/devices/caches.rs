@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use xsan_nodekit::config::Device as Listed;
+use xsan_common::config::Device as Listed;
 use xsan_protocol::disk::DiskFormatError;
 use xsan_protocol::disk::superblock::{Extent, Role, Superblock};
 use xsan_protocol::ids::StoreId;

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
-use xsan_nodekit::disks;
+use xsan_common::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
+use xsan_common::host::disks;
 use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ShardIndex, StoreId};

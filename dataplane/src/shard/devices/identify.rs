@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{
+use xsan_common::config::{
     Device as Listed, DeviceChanges, Identities, KnownDevice, Role, WriteCache, is_same,
 };
 use xsan_protocol::error::Code;

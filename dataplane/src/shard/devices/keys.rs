@@ -13,7 +13,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use ring::{aead, hkdf};
-use xsan_nodekit::config::Storage;
+use xsan_common::config::Storage;
 use xsan_protocol::disk::superblock::WRAPPED_KEY_BYTES;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
@@ -111,7 +111,7 @@ impl NodeKeys {
             .spawn(move || done.send(collect()))
             .map_err(failed)?;
         let Ok(result) = ended.recv_timeout(COMMAND_WAIT) else {
-            xsan_nodekit::child::kill_group(group);
+            xsan_common::process::child::kill_group(group);
             return Err(KeyError::Late);
         };
         match result.map_err(failed)? {
@@ -257,7 +257,7 @@ mod tests {
     }
 
     fn refusal(command: &str, key_fingerprint: Option<String>) -> Option<KeyError> {
-        let defaults = xsan_nodekit::config::NodeConfig::default().storage;
+        let defaults = xsan_common::config::NodeConfig::default().storage;
         let storage = Storage { key_command: Some(command.to_owned()), key_fingerprint, ..defaults };
         NodeKeys::fetch(Some(command)).unwrap().wrapping_key(&storage).err()
     }
@@ -295,7 +295,7 @@ mod tests {
         assert_eq!(refusal(&format!("echo {phrase}"), fingerprint()), None);
         assert_eq!(refusal(&format!("echo {OLD}"), fingerprint()), Some(KeyError::OtherFingerprint));
         let (keys, store) = (NodeKeys::parse(phrase.as_bytes()).unwrap(), StoreId(1));
-        let storage = xsan_nodekit::config::NodeConfig::default().storage;
+        let storage = xsan_common::config::NodeConfig::default().storage;
         assert_eq!(keys.wrapping_key(&storage).err(), Some(KeyError::Doubtful));
         keys.unwrap_key(store, &WrappingKey(phrase.as_bytes()).wrap(store, &random())).unwrap();
         assert!(keys.wrapping_key(&storage).is_ok());

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use xsan_nodekit::config::{Device as Listed, Media, Role};
+use xsan_common::config::{Device as Listed, Media, Role};
 use xsan_protocol::disk::superblock;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use xsan_nodekit::config::Media;
+use xsan_common::config::Media;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, AddDevice, ChangeDeviceReply, RemoveDevice, ReplaceDevice};
 

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use xsan_nodekit::config::{Device as Listed, is_same};
-use xsan_nodekit::{exit, logging};
+use xsan_common::config::{Device as Listed, is_same};
+use xsan_common::logging;
+use xsan_common::process::exit;
 use xsan_protocol::disk::superblock::{self, Superblock};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;

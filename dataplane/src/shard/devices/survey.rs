@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use xsan_nodekit::config::{Device as Listed, Media, Role, WriteCache};
+use xsan_common::config::{Device as Listed, Media, Role, WriteCache};
 use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::superblock::{self, Superblock};
 use xsan_protocol::error::Code;

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use xsan_nodekit::config::{Device, Media, Role};
+use xsan_common::config::{Device, Media, Role};
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::disk::StoreFormat;
 use xsan_protocol::disk::checkpoint::Checkpoint;

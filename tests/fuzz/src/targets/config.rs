@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::ensure;
 use serde_json::json;
-use xsan_nodekit::config::{ConfigError, NodeConfig};
-use xsan_nodekit::size::{self, Amount, Size};
+use xsan_common::config::size::{self, Amount, Size};
+use xsan_common::config::{ConfigError, NodeConfig};
 
 use crate::measure::Bound;
 use crate::target::{Form, Target, Verdict, no_checksum};

@@ -11,7 +11,7 @@ from botocore import xform_name
 from botocore.exceptions import ClientError
 from common import ENDPOINTS, Cases, anonymous, cli, client, new_client, s3, try_cli
 
-CALLS_RS = pathlib.Path(__file__).parents[4] / "metadata/s3/src/calls.rs"
+CALLS_RS = pathlib.Path(__file__).parents[4] / "services/s3/src/calls.rs"
 TOMORROW = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(1)
 KEY, UPLOAD, TAGS = {"Key": "a"}, {"Key": "a", "UploadId": None}, {"Tagging": {"TagSet": [{"Key": "a", "Value": "b"}]}}
 SOURCE = {"CopySource": "public-source/a"}

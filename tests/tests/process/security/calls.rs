@@ -31,7 +31,7 @@ impl Schema {
         let mut schema = Self::default();
         let list =
             |folder| fs::read_dir(format!("{}/../{folder}/proto", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        for file in ["protocol", "metadata/core"].into_iter().flat_map(list) {
+        for file in ["protocol", "services/metadata/core"].into_iter().flat_map(list) {
             let text = fs::read_to_string(file.unwrap().path()).unwrap();
             let text = Vec::from_iter(text.lines().filter_map(|line| line.split("//").next())).join(" ");
             let package = text.split("package ").nth(1).and_then(|rest| rest.split(';').next()).unwrap();
@@ -148,6 +148,10 @@ impl Decoder for Raw {
 fn every_call_has_one_role() {
     let calls = Schema::read().calls;
     let without = Vec::from_iter(calls.iter().map(|call| &call.path).filter(|path| Rule::of(path).is_none()));
-    assert!(without.is_empty(), "add these to trust/src/calls.rs: {without:?}");
-    assert_eq!(calls.len(), RULES.len(), "trust/src/calls.rs has a call twice, or one that does not exist");
+    assert!(without.is_empty(), "add these to common/trust/src/calls.rs: {without:?}");
+    assert_eq!(
+        calls.len(),
+        RULES.len(),
+        "common/trust/src/calls.rs has a call twice, or one that does not exist"
+    );
 }

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use xsan_client::view::json;
 use xsan_client::view::mirror::ScheduleView;
 use xsan_client::{ClientError, ControlClient};
-use xsan_nodekit::exit;
+use xsan_common::process::exit;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BackupPlan, ListBackupSchedulesReply};
 use xsan_transfer::backup;

@@ -1,7 +1,7 @@
 //! The output of `xsan-cli backup`, as text and as JSON.
 
 use serde_json::{Value, json};
-use xsan_nodekit::size::{Amount, Size};
+use xsan_common::config::size::{Amount, Size};
 use xsan_protocol::error::Code;
 use xsan_transfer::backup::{Listing, Plan, Planned, PointInfo, PointState, Restored, Saved, SourceKind};
 

@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 use xsan_client::view::bench::{ClientView, Work};
 use xsan_client::{ControlClient, OpenVolume, VolumeError};
-use xsan_nodekit::random;
+use xsan_common::host::random;
 
 use crate::cli::progress::Progress;
 

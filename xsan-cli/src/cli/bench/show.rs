@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use xsan_client::view::bench::{BenchView, CaseView};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 
 use crate::text::Column::{Number, Text};
 use crate::text::{count, join, latency, table};

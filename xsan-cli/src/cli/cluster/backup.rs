@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use xsan_client::ControlClient;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::backup::BackupError;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use xsan_client::view::json;
 use xsan_client::view::security::{SecuringView, SecurityView};
 use xsan_client::{ClientError, ControlClient, Refusal};
-use xsan_nodekit::output;
+use xsan_common::logging::output;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{AllowedNetwork, SecureClusterReply, SecureClusterRequest, SecurityStatus};
 use xsan_trust::{certificates, parse_network};

@@ -3,8 +3,8 @@
 use xsan_client::view::cluster::{health, resync_ms_left};
 use xsan_client::view::health::severity_of;
 use xsan_client::view::node::node_name;
-use xsan_nodekit::output::escape;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::escape;
 use xsan_protocol::health::{Check, Severity};
 use xsan_protocol::proto::{ClusterSettings, ClusterStatusReply, Finding, GroupCounts, NodeStatus};
 

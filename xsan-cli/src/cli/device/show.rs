@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::NodeStatus;
 
 use super::name;

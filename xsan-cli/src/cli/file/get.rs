@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use xsan_client::{FileDownload, Piece};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{FileKind, escape};
 use xsan_protocol::proto::{FileAttribute, FileInfo};

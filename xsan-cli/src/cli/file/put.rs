@@ -13,7 +13,7 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::sync::OnceCell;
 use xsan_client::{ControlClient, Exact, FileChange, ObjectError, PutFileOptions};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileInfo, FileTime, NewFile};
 use xsan_transfer::exact::{ACCESS_ACL, is_upgraded, kept_attributes};

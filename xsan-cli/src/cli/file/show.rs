@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 
 use xsan_client::view::file::{QuotaView, TotalsView};
 use xsan_client::view::{json, value};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{FileKind, escape};
 use xsan_protocol::proto::{FileInfo, FileTime};
@@ -170,7 +170,7 @@ pub async fn quota(
         _ => place.files.set_counted_quota(&place.path, bytes, files).await?,
     };
     if quota.is_counting && !as_json {
-        xsan_nodekit::output::note("note: the quota is new, and its content is still being counted");
+        xsan_common::logging::output::note("note: the quota is new, and its content is still being counted");
     }
     let view = QuotaView::of(&place.file_system, &quota);
     if as_json {

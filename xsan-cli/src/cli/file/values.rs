@@ -3,7 +3,7 @@
 use std::num::ParseIntError;
 use std::str::FromStr;
 
-use xsan_nodekit::size::{self, SizeError};
+use xsan_common::config::size::{self, SizeError};
 
 /// New permissions.
 #[derive(Clone, Debug)]

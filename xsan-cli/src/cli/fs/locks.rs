@@ -4,7 +4,7 @@ use serde_json::json;
 use xsan_client::view::file_system::LockView;
 use xsan_client::view::json;
 use xsan_client::{ControlClient, ObjectClient};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::files::escape;
 

@@ -4,7 +4,7 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::mirror::{MirrorView, PointView};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{MirrorRole, PointStatus, PromoteMirrorReply, PromoteMirrorRequest};
 
 use super::wait_until;

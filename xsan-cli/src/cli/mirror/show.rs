@@ -1,7 +1,7 @@
 //! The texts of `xsan-cli mirror`.
 
 use xsan_client::view::mirror::{MemberView, MirrorView, PointView};
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
 
 use crate::text::{Number, Text, age, count, facts, interval, table, time};
 

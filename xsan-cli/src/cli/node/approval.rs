@@ -3,7 +3,7 @@
 use xsan_client::view::json;
 use xsan_client::view::security::ApplicantView;
 use xsan_client::{ClientError, ControlClient, Refusal};
-use xsan_nodekit::output;
+use xsan_common::logging::output;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::Applicant;
 

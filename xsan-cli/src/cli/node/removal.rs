@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use xsan_client::view::json;
 use xsan_client::view::node::PlanView;
 use xsan_client::{Address, ClientError, ControlClient, Refusal};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{AgreedLosses, ClusterStatusReply, Node, NodePlan, NodeStatus, RemoveNodeRequest};
 
 use super::{RemoveOptions, show};
@@ -160,7 +160,7 @@ impl Removal {
 
 #[cfg(test)]
 mod tests {
-    use xsan_nodekit::exit;
+    use xsan_common::process::exit;
 
     use super::*;
     use crate::sample;

@@ -1,9 +1,8 @@
 //! Text output of `xsan-cli node`: pure functions of the cluster's replies.
 
-use xsan_client::view::node::StoreView;
-use xsan_client::view::node::{endpoint, move_ms, voting};
-use xsan_nodekit::output::escape;
-use xsan_nodekit::size::Amount;
+use xsan_client::view::node::{StoreView, endpoint, move_ms, voting};
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::escape;
 use xsan_protocol::health::{Check, fill_check};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::{GroupCounts, NodePlan, NodeStatus, StoreStatus, Voting};

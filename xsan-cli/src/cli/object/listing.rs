@@ -3,7 +3,7 @@
 use xsan_client::Bucket;
 use xsan_client::view::json;
 use xsan_client::view::object::ObjectView;
-use xsan_nodekit::output::escape_lines;
+use xsan_common::logging::output::escape_lines;
 
 use super::show;
 use crate::cli::stdout;

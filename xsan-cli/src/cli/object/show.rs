@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use xsan_nodekit::output::escape;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::escape;
 use xsan_protocol::proto::{ObjectInfo, Sibling};
 
 use crate::text::{Number, Text, count, facts, table, time};

@@ -8,10 +8,11 @@ use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-use xsan_nodekit::config::{Media, NodeConfig};
-use xsan_nodekit::findings::{Examination, Finding, Verdict};
-use xsan_nodekit::size::Amount;
-use xsan_nodekit::{host, open_files, space};
+use xsan_common::config::size::Amount;
+use xsan_common::config::{Media, NodeConfig};
+use xsan_common::host::findings::{Examination, Finding, Verdict};
+use xsan_common::host::{self, space};
+use xsan_common::process::open_files;
 use xsan_protocol::error::Code;
 
 use super::plan::Plan;

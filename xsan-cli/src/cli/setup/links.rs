@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use xsan_client::{ControlClient, Dialer, Options};
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::findings::Finding;
+use xsan_common::config::NodeConfig;
+use xsan_common::host::findings::Finding;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{LinkFault, PortKind};
@@ -59,7 +59,7 @@ pub async fn check(config: &NodeConfig) -> Result<(), Failure> {
         Some(faults) if !faults.is_empty() => Err(refusal(config, &faults)),
         Some(_) => Ok(()),
         None => {
-            xsan_nodekit::output::notes(
+            xsan_common::logging::output::notes(
                 "The links were not tested: that needs xsan-cli cluster upgrade finish.\n",
             );
             Ok(())

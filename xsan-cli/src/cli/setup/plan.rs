@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use xsan_nodekit::config::{self, DEFAULT_FILE, Device, Media, NodeConfig, Role};
-use xsan_nodekit::{disks, host};
+use xsan_common::config::{self, DEFAULT_FILE, Device, Media, NodeConfig, Role};
+use xsan_common::host::{self, disks};
 use xsan_protocol::error::Code;
 
 use super::{HostOptions, host_failure, unusable};

@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
-use xsan_nodekit::config::NodeConfig;
-use xsan_nodekit::{child, host};
+use xsan_common::config::NodeConfig;
+use xsan_common::host;
+use xsan_common::process::child;
 use xsan_protocol::error::Code;
 
 use super::{host_failure, unusable};
@@ -156,7 +157,7 @@ async fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
 fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     let owner = std::fs::metadata(data_dir)?;
     let mut directories =
-        Vec::from_iter((owner.uid() != xsan_nodekit::accounts::own_uid()).then(|| data_dir.to_owned()));
+        Vec::from_iter((owner.uid() != xsan_common::host::accounts::own_uid()).then(|| data_dir.to_owned()));
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
             let entry = entry?;

@@ -1,6 +1,6 @@
 //! The commands of the shell: their forms, their help, and their parser.
 
-use xsan_nodekit::size;
+use xsan_common::config::size;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 
 use super::words::Words;

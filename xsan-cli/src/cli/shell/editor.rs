@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 use xsan_client::{Bucket, ControlClient};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 
 use super::command::FORMS;
 use super::words;

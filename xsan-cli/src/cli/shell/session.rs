@@ -7,8 +7,8 @@ use serde_json::Value;
 use xsan_client::view::object::{DeletedView, ObjectView, SiblingView, TransferView};
 use xsan_client::view::{self, json};
 use xsan_client::{Bucket, ControlClient, GetOptions, Object, ObjectClient, PutOptions};
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Amount;
+use xsan_common::config::size::Amount;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::CreateBucketRequest;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_nodekit::output::escape;
+use xsan_common::logging::output::escape;
 use xsan_protocol::proto::ClusterStatusReply;
 
 use crate::cli::{bucket, fs};

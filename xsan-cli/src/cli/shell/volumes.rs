@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde_json::json;
 use xsan_client::view::volume::list_json;
 use xsan_client::{ControlClient, OpenVolume, VolumeError, once_closed, view};
-use xsan_nodekit::size::{Amount, Size};
+use xsan_common::config::size::{Amount, Size};
 use xsan_protocol::proto::CreateVolumeRequest;
 use xsan_protocol::units::SECTOR_SIZE;
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use serde_json::json;
-use xsan_client::ControlClient;
-use xsan_client::view::{self, volume::ExtentView};
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Size;
+use xsan_client::view::volume::ExtentView;
+use xsan_client::{ControlClient, view};
+use xsan_common::config::size::Size;
+use xsan_common::logging::output::note;
 use xsan_transfer::diff::{self, ExportOptions, Exported, ImportOptions, Step};
 
 use crate::cli::stdout::is_standard_output;

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use xsan_client::ControlClient;
-use xsan_nodekit::output::note;
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
+use xsan_common::logging::output::note;
 use xsan_transfer::TransferError;
 use xsan_transfer::image::{self, Exported, ImageError, Imported};
 

@@ -7,7 +7,7 @@ use xsan_client::ControlClient;
 use xsan_client::mapping::{Initiator, MapError};
 use xsan_client::view::json;
 use xsan_client::view::nvme::ExportView;
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 
 use crate::failure::Failure;
 

@@ -1,8 +1,8 @@
 //! The questions before a volume loses data or clients. Each names what is lost. The cluster makes the checks.
 
 use xsan_client::ControlClient;
-use xsan_nodekit::output::notes;
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
+use xsan_common::logging::output::notes;
 use xsan_protocol::proto::Access;
 
 use crate::cli::{has_user, require};

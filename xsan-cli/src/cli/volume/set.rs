@@ -4,7 +4,7 @@ use xsan_client::view::json;
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::volume::{InfoView, PlanView};
 use xsan_client::{ControlClient, once_closed};
-use xsan_nodekit::output::note;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::SetVolumePolicyRequest;
 
 use super::{describe_changed, show};

@@ -2,7 +2,7 @@
 
 use xsan_client::view::policy;
 use xsan_client::view::volume::{access_name, durability, nbd_addresses};
-use xsan_nodekit::size::Size;
+use xsan_common::config::size::Size;
 use xsan_protocol::proto::{ClusterMap, Limits, Node, Volume, VolumeStatus};
 
 use crate::cli::cold;

@@ -46,7 +46,7 @@ impl Bucket {
                 deleted => deleted?,
             }
         }
-        let left = xsan_nodekit::size::Amount(left_bytes);
+        let left = xsan_common::config::size::Amount(left_bytes);
         refusal.map_or(Ok(()), |error| Err(io::Error::other(format!("{left} are left; {error}"))))
     }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use xsan_nodekit::config::{DeviceChanges, Identities, Media, Role, WriteCache};
+use xsan_common::config::{DeviceChanges, Identities, Media, Role, WriteCache};
 use xsan_protocol::ids::StoreId;
 
 use super::{BYTES, Host};

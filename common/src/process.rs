@@ -1,0 +1,9 @@
+//! This process and its children: start, limits, restarts and exit codes.
+
+pub mod child;
+pub mod exit;
+pub mod init;
+pub mod notify;
+pub mod open_files;
+pub mod restart;
+pub mod writeback;

@@ -1,0 +1,156 @@
+//! The lifecycle rules of a bucket. The service gets the enabled ones in its own form, and applies them.
+
+use std::collections::BTreeSet;
+
+use s3s::dto::{self, BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule};
+use s3s::{S3Result, s3_error};
+use xsan_meta_core::expires_unix_ms;
+use xsan_meta_core::limits::DAY_MS;
+use xsan_meta_core::proto::{Configure, ExpiryRule, ExpiryRules, Value};
+
+use super::Context;
+use crate::error::OrS3;
+use crate::limits::{LIFECYCLE_RULES_MAX, OBJECT_TAGS_MAX};
+use crate::{attributes, settings, wire};
+
+const ID_BYTES_MAX: usize = 255;
+
+pub async fn get_bucket_lifecycle_configuration(
+    context: &mut Context<'_>,
+    _: dto::GetBucketLifecycleConfigurationInput,
+) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
+    let stored = settings::load::<BucketLifecycleConfiguration>(context.bucket()).await?;
+    let stored =
+        stored.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration, "the bucket has no lifecycle rules"))?;
+    Ok(dto::GetBucketLifecycleConfigurationOutput { rules: Some(stored.rules), ..Default::default() })
+}
+
+pub async fn put_bucket_lifecycle_configuration(
+    context: &mut Context<'_>,
+    input: dto::PutBucketLifecycleConfigurationInput,
+) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
+    let mut document = input.lifecycle_configuration.unwrap_or_default();
+    if !(1..=LIFECYCLE_RULES_MAX).contains(&document.rules.len()) {
+        return Err(s3_error!(MalformedXML, "a bucket has 1 to {LIFECYCLE_RULES_MAX} lifecycle rules"));
+    }
+    let (mut ids, mut rules) = (BTreeSet::new(), Vec::new());
+    for rule in &mut document.rules {
+        let id =
+            rule.id.get_or_insert_with(|| format!("{:016x}", xsan_common::host::random::number())).clone();
+        if id.len() > ID_BYTES_MAX || !ids.insert(id.clone()) {
+            return Err(s3_error!(
+                InvalidArgument,
+                "each rule needs its own ID of at most {ID_BYTES_MAX} bytes"
+            ));
+        }
+        let converted = with_actions(ExpiryRule { id, ..filter(rule)? }, rule)?;
+        if let Some(expiration) = &mut rule.expiration {
+            // s3s would store the time of another zone as if it were UTC.
+            expiration.date = converted.at_unix_ms.map(|unix_ms| wire::time(unix_ms.min(wire::UNIX_MS_MAX)));
+        }
+        match rule.status.as_str() {
+            ExpirationStatus::ENABLED => rules.push(converted),
+            ExpirationStatus::DISABLED => {}
+            _ => return Err(s3_error!(MalformedXML, "the status of a rule must be Enabled or Disabled")),
+        }
+    }
+    let change = Configure { rules: Some(ExpiryRules { rules }), ..settings::change(Some(&document)) };
+    context.bucket().call(change).await.or_s3()?;
+    Ok(Default::default())
+}
+
+pub async fn delete_bucket_lifecycle(
+    context: &mut Context<'_>,
+    _: dto::DeleteBucketLifecycleInput,
+) -> S3Result<dto::DeleteBucketLifecycleOutput> {
+    let change = Configure {
+        rules: Some(ExpiryRules::default()),
+        ..settings::change::<BucketLifecycleConfiguration>(None)
+    };
+    context.bucket().call(change).await.or_s3()?;
+    Ok(Default::default())
+}
+
+/// Returns a rule that selects the same objects, and has no action.
+fn filter(rule: &LifecycleRule) -> S3Result<ExpiryRule> {
+    let filter = rule.filter.clone().unwrap_or_default();
+    let given = [
+        rule.prefix.is_some(),
+        filter.and.is_some(),
+        filter.prefix.is_some(),
+        filter.tag.is_some(),
+        filter.object_size_greater_than.is_some(),
+        filter.object_size_less_than.is_some(),
+    ];
+    if given.into_iter().filter(|is_given| *is_given).count() > 1 {
+        return Err(s3_error!(MalformedXML, "several conditions of a rule must be inside And"));
+    }
+    let and = filter.and.unwrap_or_default();
+    let size = |bytes: Option<i64>| {
+        bytes.map(u64::try_from).transpose().map_err(|_| s3_error!(InvalidArgument, "a size is negative"))
+    };
+    Ok(ExpiryRule {
+        prefix: and.prefix.or(filter.prefix).or(rule.prefix.clone()).unwrap_or_default(),
+        tags: attributes::parse_tags(
+            and.tags.into_iter().flatten().chain(filter.tag).collect(),
+            OBJECT_TAGS_MAX,
+        )?,
+        larger_than: size(and.object_size_greater_than.or(filter.object_size_greater_than))?,
+        smaller_than: size(and.object_size_less_than.or(filter.object_size_less_than))?,
+        ..ExpiryRule::default()
+    })
+}
+
+fn positive(name: &str, number: Option<i32>) -> S3Result<u32> {
+    let number = number.and_then(|number| u32::try_from(number).ok()).filter(|number| *number > 0);
+    number.ok_or_else(|| s3_error!(InvalidArgument, "{name} must be a positive number"))
+}
+
+fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<ExpiryRule> {
+    if let Some(expiration) = &rule.expiration {
+        match (
+            expiration.days,
+            expiration.date.as_ref().map(wire::unix_ms),
+            expiration.expired_object_delete_marker,
+        ) {
+            (days @ Some(_), None, None | Some(false)) => converted.days = Some(positive("Days", days)?),
+            (None, Some(time), None | Some(false)) if time.is_multiple_of(DAY_MS) => {
+                converted.at_unix_ms = Some(time)
+            }
+            (None, Some(_), None | Some(false)) => {
+                return Err(s3_error!(InvalidArgument, "Date must be at midnight UTC"));
+            }
+            (None, None, Some(removes)) => converted.removes_lone_markers = removes,
+            _ => {
+                return Err(s3_error!(
+                    MalformedXML,
+                    "Expiration needs one of Days, Date and ExpiredObjectDeleteMarker"
+                ));
+            }
+        }
+    }
+    if let Some(earlier) = &rule.noncurrent_version_expiration {
+        converted.earlier_days = Some(positive("NoncurrentDays", earlier.noncurrent_days)?);
+        if earlier.newer_noncurrent_versions.is_some() {
+            converted.earlier_kept = positive("NewerNoncurrentVersions", earlier.newer_noncurrent_versions)?;
+        }
+    }
+    if let Some(abort) = &rule.abort_incomplete_multipart_upload {
+        if !converted.tags.is_empty() || converted.larger_than.or(converted.smaller_than).is_some() {
+            return Err(s3_error!(InvalidRequest, "a rule for unfinished uploads can select only by prefix"));
+        }
+        converted.upload_days = Some(positive("DaysAfterInitiation", abort.days_after_initiation)?);
+    }
+    if rule.expiration.is_none() && converted.earlier_days.or(converted.upload_days).is_none() {
+        return Err(s3_error!(InvalidRequest, "a rule has no action"));
+    }
+    Ok(converted)
+}
+
+/// The header `x-amz-expiration` of a current value, from the rules that select it.
+pub fn expiration(rules: &[ExpiryRule], value: &Value) -> Option<String> {
+    let (unix_ms, id) =
+        rules.iter().filter_map(|rule| Some((expires_unix_ms(rule, value)?, &rule.id))).min()?;
+    let date = wire::http_date(unix_ms.min(wire::UNIX_MS_MAX));
+    Some(format!("expiry-date=\"{date}\", rule-id=\"{}\"", urlencoding::encode(id)))
+}
