@@ -5,13 +5,13 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::disk::journal::{self, BatchHeader, Descriptor, HeadWriter, Kind};
-use xsan_protocol::ids::{
+use xsan_formats::checksum::crc32c;
+use xsan_formats::disk::journal::{self, BatchHeader, Descriptor, HeadWriter, Kind};
+use xsan_formats::ids::{
     BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, PoolId, Seq, StoreId, Version,
 };
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
-use xsan_protocol::wire::header::{Header, Opcode};
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::wire::header::{Header, Opcode};
 
 /// Entries of the measured batch head. Each entry has one page of data.
 const ENTRIES: u32 = 32;

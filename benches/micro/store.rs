@@ -10,11 +10,11 @@ use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::io::{DiskAction, DiskCompletion};
 use xsan_dataplane::store::{Entry, FormatParameters, Options, PageData, Record, Store, StoreView};
 use xsan_dataplane::testing::{Random, SimDevice};
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{
     BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, PoolId, Seq, StoreId, Version,
 };
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 /// Entries that each turn appends.
 const ENTRIES: usize = 32;

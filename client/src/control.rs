@@ -44,7 +44,7 @@ use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::raft_client::RaftClient;
-use xsan_trust::{Credentials, Dialer};
+use xsan_rpc::{Credentials, Dialer};
 
 use crate::address::Address;
 use crate::error::{ClientError, Refusal};

@@ -10,12 +10,11 @@ mod handshake;
 mod send;
 
 use std::collections::HashMap;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -24,7 +23,7 @@ use tokio::time::timeout;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::units::{BLOCK_SIZE, SECTOR_SIZE};
-use xsan_trust::Dialer;
+use xsan_rpc::Dialer;
 
 pub use connect::relay;
 use handshake::{Contexts, Opened, greet, negotiate};

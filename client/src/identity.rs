@@ -9,7 +9,8 @@ use tonic::transport::Endpoint;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{GetAuthorityRequest, GetPassReply, GetPassRequest};
-use xsan_trust::{Dialer, Key, pass, tls_failure};
+use xsan_rpc::{Dialer, tls_failure};
+use xsan_trust::{Key, pass};
 
 use crate::address::Address;
 use crate::error::Refusal;
@@ -107,10 +108,10 @@ pub fn refusal_of(
     address: &dyn std::fmt::Display,
 ) -> Option<Refusal> {
     let (code, reason) = match tls_failure(error)? {
-        xsan_trust::TlsFailure::NotOffered => {
+        xsan_rpc::TlsFailure::NotOffered => {
             (Code::ClusterOpen, "it does not accept TLS, so its cluster is open".to_owned())
         }
-        xsan_trust::TlsFailure::Untrusted(reason) => {
+        xsan_rpc::TlsFailure::Untrusted(reason) => {
             (Code::NodeUntrusted, format!("the credentials do not accept its certificate ({reason})"))
         }
     };

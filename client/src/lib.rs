@@ -27,4 +27,4 @@ pub use objects::{
     Bucket, Download, FileSystem, GatewayReport, GetOptions, Object, ObjectClient, ObjectError, PutOptions,
 };
 pub use volume::{ChangedExtents, OpenVolume, Readable, VolumeError, booted_node};
-pub use xsan_trust::{Credentials, CredentialsError, Dialer};
+pub use xsan_rpc::{Credentials, CredentialsError, Dialer};

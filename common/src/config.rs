@@ -16,10 +16,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use xsan_protocol::ids::{ClusterId, NodeId};
-use xsan_protocol::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
-use xsan_protocol::proto::PolicyChange;
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_formats::ids::{ClusterId, NodeId};
+use xsan_formats::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
+use xsan_formats::proto::PolicyChange;
+use xsan_formats::units::BLOCK_SIZE;
 
 use crate::config::size::Size;
 
@@ -300,8 +300,8 @@ impl Default for NodeConfig {
                 poll: Duration::ZERO,
                 port: 9100,
                 nbd_port: 10809,
-                nvme_port: xsan_protocol::nvme::PORT,
-                nvme_discovery_port: xsan_protocol::nvme::DISCOVERY_PORT,
+                nvme_port: xsan_formats::nvme::PORT,
+                nvme_discovery_port: xsan_formats::nvme::DISCOVERY_PORT,
                 stores: 1,
                 file_size: 8 << 30,
             },

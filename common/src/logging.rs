@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::config::{Level, Logging};
 

@@ -23,48 +23,51 @@ use tonic::transport::Server;
 use xsan_common::config::{NodeConfig, Startup, Web};
 use xsan_common::net::sockets::{META_SOCKET, WAKE_SOCKET, listen_on_all};
 use xsan_common::process::exit::code_of;
+use xsan_control_api::internal::Internal;
+use xsan_control_api::observe::Context;
+use xsan_control_api::observe::history::History;
+use xsan_control_api::observe::tasks::Progress;
+use xsan_control_api::security::confirm_roster;
+use xsan_control_api::{local, meta, mirrors, schedule};
 use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
+use xsan_control_guests::Guests;
+use xsan_control_raft::addresses::Addresses;
+use xsan_control_raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
+use xsan_control_raft::encoding::RecordError;
+use xsan_control_raft::handle::{ProposeError, RaftHandle, StartError};
+use xsan_control_raft::log_store::{LogStore, RaftIdentity};
+use xsan_control_raft::offline;
+use xsan_control_raft::rollback::{Evidence, OwnRecord};
+use xsan_control_raft::service::Receiver;
+use xsan_control_raft::state_machine::StateMachine;
+use xsan_control_runtime::controller::{Controller, Leader};
+use xsan_control_runtime::data_process::Link;
+use xsan_control_runtime::directories::Directories;
+use xsan_control_runtime::event_file::{EventFile, EventSaver};
+use xsan_control_runtime::events::EventLog;
+use xsan_control_runtime::heartbeat::Heartbeats;
+use xsan_control_runtime::host;
+use xsan_control_runtime::last_backup::LastBackup;
+use xsan_control_runtime::membership::address::{AddressError, OwnAddress, keep_client_addresses};
+use xsan_control_runtime::membership::split::Split;
+use xsan_control_runtime::probes::Probes;
+use xsan_control_runtime::scrub::Scrubs;
+use xsan_control_runtime::security::Security;
+use xsan_control_runtime::socket::bind;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
+use xsan_rpc::Roles;
+use xsan_rpc::listen::{self, Listeners};
 use xsan_trust::audit::Audit;
-use xsan_trust::listen::{self, Listeners};
 use xsan_trust::{Directory, Guard, Key, Trust, View, certificates};
 
-use crate::api::internal::Internal;
-use crate::api::security::confirm_roster;
-use crate::api::{local, meta, mirrors, schedule};
-use crate::controller::{Controller, Leader};
-use crate::data_process::Link;
-use crate::directories::Directories;
-use crate::event_file::{EventFile, EventSaver};
-use crate::events::EventLog;
-use crate::guests::Guests;
-use crate::heartbeat::Heartbeats;
-use crate::last_backup::LastBackup;
-use crate::link::server::{LinkServer, bind};
-use crate::membership::address::{AddressError, OwnAddress, keep_client_addresses};
-use crate::membership::split::Split;
-use crate::observe::Context;
-use crate::observe::history::History;
-use crate::observe::tasks::Progress;
-use crate::probes::Probes;
-use crate::raft::addresses::Addresses;
-use crate::raft::channels::{Channels, ClusterCheck, MESSAGE_BYTES_MAX};
-use crate::raft::encoding::RecordError;
-use crate::raft::handle::{ProposeError, RaftHandle, StartError};
-use crate::raft::log_store::{LogStore, RaftIdentity};
-use crate::raft::offline;
-use crate::raft::rollback::{Evidence, OwnRecord};
-use crate::raft::service::Receiver;
-use crate::raft::state_machine::StateMachine;
-use crate::scrub::Scrubs;
-use crate::security::Security;
-use crate::{host, link, web};
+use crate::link;
+use crate::link::server::LinkServer;
 
 /// Threads of Raft's runtime.
 /// Before its thread waits for the disk or a lock, another one takes over: see `raft::blocking`.
@@ -150,7 +153,7 @@ impl Settings {
             address: self.address(),
             handle: context.handle.clone(),
             problems: context.problems.clone(),
-            health: Arc::new(move || leader.health(crate::clock::now())),
+            health: Arc::new(move || leader.health(xsan_control_raft::clock::now())),
             met_at: Arc::default(),
         }
     }
@@ -377,8 +380,7 @@ impl ControlNode {
         tasks.spawn(keep_registered(handle.clone(), registered));
         context.guests.spawn(&mut tasks);
         let socket = settings.data_dir.join(META_SOCKET);
-        let listener =
-            link::server::bind(&socket).map_err(|source| NodeError::Storage { path: socket, source })?;
+        let listener = bind(&socket).map_err(|source| NodeError::Storage { path: socket, source })?;
         tasks.spawn(meta::serve(listener, context.clone()));
         tasks
             .spawn(context.meta.clone().keep_registered(handle.clone(), settings.data_dir.join(WAKE_SOCKET)));
@@ -542,7 +544,7 @@ fn serve(
     let server = Server::builder()
         .max_concurrent_streams(listen::STREAMS_MAX)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-        .layer(context.security.guard())
+        .layer(Roles(context.security.guard()))
         .add_service(InterceptedService::new(
             internal,
             ClusterCheck { digest: settings.cluster.digest(), state: context.handle.watch_state() },
@@ -575,7 +577,11 @@ fn spawn_tasks(
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     let leader = Arc::clone(&context.leader);
     tasks.spawn(async move { leader.keep_standing().await });
-    tasks.spawn(Probes::run(context.clone()));
+    tasks.spawn(context.probes.clone().run(
+        Arc::clone(&context.leader),
+        Arc::clone(&context.link),
+        context.meta.clone(),
+    ));
     tasks.spawn(keep_client_addresses(context.handle.clone(), settings.client_ips.clone()));
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
     let address = settings.own_address(&context.channels);
@@ -591,16 +597,16 @@ fn spawn_tasks(
     tasks.spawn(confirm_roster(context.clone()));
     if let Some(command) = settings.smart_command.clone() {
         let own = context.clone();
-        let on_failing = move |disk: &_| crate::observe::devices::record_failing(&own, disk);
+        let on_failing = move |disk: &_| xsan_control_api::observe::devices::record_failing(&own, disk);
         tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link), on_failing));
     }
     tasks.spawn(Progress::watch(context.clone()));
-    tasks.spawn(crate::observe::returns::record(context.clone()));
+    tasks.spawn(xsan_control_api::observe::returns::record(context.clone()));
     tasks.spawn(History::keep(context.clone()));
     tasks.spawn(schedule::run(context.clone()));
     tasks.spawn(mirrors::run(context.clone()));
-    tasks.spawn(crate::api::quotas::run(context.clone()));
-    tasks.spawn(web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
+    tasks.spawn(xsan_control_api::quotas::run(context.clone()));
+    tasks.spawn(xsan_control_web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
     tasks.spawn(Controller::watch_voters(context.handle.clone()));
     tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
     let path = settings.data_dir.join("link.sock");
@@ -617,7 +623,7 @@ fn spawn_tasks(
         probes: context.probes.clone(),
         asked_peers: context.asked_peers.clone(),
         is_empty: Arc::new(move |lineage| {
-            Box::pin(crate::observe::usage::is_empty(counting.clone(), lineage))
+            Box::pin(xsan_control_api::observe::usage::is_empty(counting.clone(), lineage))
         }),
     };
     if settings.established {

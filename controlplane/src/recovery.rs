@@ -23,22 +23,22 @@ use xsan_client::Refusal;
 use xsan_common::config::{ConfigError, NodeConfig};
 use xsan_common::host::random;
 use xsan_common::logging::output;
+use xsan_control_api::observe::plans::{shortened, volumes_of};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, RaiseFeatureLevel, Recover};
 use xsan_control_core::timing::LEADER_WAIT;
+use xsan_control_raft::channels::{Channels, is_from_other_cluster};
+use xsan_control_raft::offline::{self, Replayed};
+use xsan_control_raft::peer::is_fenced;
+use xsan_control_raft::rollback::ask_members;
+use xsan_control_runtime::membership::split;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, StoreId};
 use xsan_protocol::proto::RejoinRequest;
 use xsan_protocol::proto::raft_client::RaftClient;
 
-use crate::membership::split;
 use crate::node::{NodeError, Settings, identify, open_stores, open_trust};
-use crate::observe::plans::{shortened, volumes_of};
-use crate::raft::channels::{Channels, is_from_other_cluster};
-use crate::raft::offline::{self, Replayed};
-use crate::raft::peer::is_fenced;
-use crate::raft::rollback::ask_members;
 
 const ASK_WAIT: Duration = Duration::from_secs(3);
 

@@ -4,7 +4,7 @@
 
 use std::ops::Index;
 
-use xsan_protocol::ids::GroupId;
+use xsan_formats::ids::GroupId;
 
 /// Groups with consecutive ids share an array. A pool of the usual size needs one.
 const CHUNK_GROUPS: u32 = 256;

@@ -4,7 +4,7 @@
 //! A histogram is created at the first sample of its stage, so an idle node uses little memory.
 
 use hdrhistogram::Histogram;
-use xsan_protocol::{latency, proto};
+use xsan_formats::{latency, proto};
 
 pub mod slow;
 pub mod volumes;

@@ -16,8 +16,9 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{JoinReply, JoinRequest, NodeKey, Roster, Stage};
 use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
+use xsan_rpc::Dialer;
 use xsan_trust::token::Token;
-use xsan_trust::{Dialer, Directory, Key, certificates};
+use xsan_trust::{Directory, Key, certificates};
 
 use crate::args::Args;
 use crate::error::NodeError;

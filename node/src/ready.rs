@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_client::{Address, ControlClient, Options};
 use xsan_common::config::NodeConfig;
 use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
-use xsan_trust::{Dialer, Trust};
+use xsan_rpc::Dialer;
+use xsan_trust::Trust;
 
 /// Length of the whole greeting. A client that leaves a part unread resets the connection, which the gateway logs.
 const GREETING_BYTES: usize = 18;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::proto::FileInfo;
+use crate::proto::{FileInfo, FileSystemUsage};
 
 /// The inode of the root directory.
 pub const ROOT_INODE: u64 = 1;
@@ -46,6 +46,19 @@ impl FileKind {
             Self::CharacterDevice => "character-device",
             Self::BlockDevice => "block-device",
         }
+    }
+}
+
+impl FileSystemUsage {
+    /// Describes the first mounts, for example `/mnt/home on node-002`. `None`: it is not mounted.
+    pub fn describe_mounts(&self, node_name: impl Fn(u32) -> String) -> Option<String> {
+        const NAMED_MAX: usize = 10;
+        let mut mounts = self.clients.iter().filter(|client| !client.mount_point.is_empty());
+        let named = mounts.by_ref().take(NAMED_MAX);
+        let places =
+            Vec::from_iter(named.map(|mount| format!("{} on {}", mount.mount_point, node_name(mount.node))));
+        let more = if mounts.next().is_some() { ", and more" } else { "" };
+        (!places.is_empty()).then(|| places.join(", ") + more)
     }
 }
 

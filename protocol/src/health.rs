@@ -1,7 +1,7 @@
 //! The table of health checks that `xsan-cli health` reports.
 //!
 //! Each check has a code name, a severity, a description and an action for the operator.
-//! The control plane evaluates the checks: `controlplane/src/observe/health.rs`.
+//! The control plane evaluates the checks: `controlplane/api/src/observe/health.rs`.
 //!
 //! Invariants
 //! - Code names never change, because monitoring programs compare them.

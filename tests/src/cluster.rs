@@ -28,7 +28,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
-use xsan_trust::Credentials;
+use xsan_rpc::Credentials;
 
 use crate::cluster::control::Control;
 use crate::cluster::network::Network;

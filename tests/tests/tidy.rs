@@ -263,7 +263,7 @@ fn programs_write_through_the_output_module() {
 #[test]
 fn every_call_has_a_handler() {
     let is_api = |file: &Source| {
-        ["controlplane/src/api", "services/metadata/src"].iter().any(|api| file.name.starts_with(api))
+        ["controlplane/api/src", "services/metadata/src"].iter().any(|api| file.name.starts_with(api))
     };
     let is_handler = |file: &Source| is_api(file) && !file.is_tests();
     let starts = [

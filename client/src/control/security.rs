@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto;
-use xsan_trust::{Credentials, Key};
+use xsan_rpc::Credentials;
+use xsan_trust::Key;
 
 use super::{ControlClient, Effect, cluster};
 use crate::error::ClientError;

@@ -13,7 +13,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use xsan_trust::{Dialer, Stream, tls};
+use xsan_rpc::{Dialer, Stream};
+use xsan_trust::tls;
 
 use super::handshake::{GREETING, ask, greet};
 use super::{CONNECT_WAIT, DiskError, Writer};

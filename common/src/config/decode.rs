@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
-use xsan_protocol::limits::REPLICAS_MAX;
+use xsan_formats::limits::REPLICAS_MAX;
 
 use super::fields::{Fields, Reading, whole_number};
 use super::validate::{FILE_SIZE_MAX, FILE_SIZE_MIN, LOG_SIZE_MIN};

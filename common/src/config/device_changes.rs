@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::json;
-use xsan_protocol::ids::StoreId;
+use xsan_formats::ids::StoreId;
 
 use super::fields::{Fields, Reading};
 use super::{ConfigError, Device, FieldError, Media, NodeConfig, Role, decode, encode, replace};

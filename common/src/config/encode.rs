@@ -82,10 +82,10 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if !dataplane.poll.is_zero() {
         file["dataplane"]["poll"] = (dataplane.poll.as_micros() as u64).into();
     }
-    if dataplane.nvme_port != xsan_protocol::nvme::PORT {
+    if dataplane.nvme_port != xsan_formats::nvme::PORT {
         file["dataplane"]["nvme_port"] = dataplane.nvme_port.into();
     }
-    if dataplane.nvme_discovery_port != xsan_protocol::nvme::DISCOVERY_PORT {
+    if dataplane.nvme_discovery_port != xsan_formats::nvme::DISCOVERY_PORT {
         file["dataplane"]["nvme_discovery_port"] = dataplane.nvme_discovery_port.into();
     }
     if !cluster.client_ips.is_empty() {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::document::SyntaxError;
 

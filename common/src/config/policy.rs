@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 
 use serde_json::Value;
-use xsan_protocol::cold::{COLD_AFTER_MS, ErasureCode};
-use xsan_protocol::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP};
-use xsan_protocol::map::Durability;
-use xsan_protocol::policy::{Compression, Locality, Media, Priority, Spread};
-use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule, SnapshotRules};
+use xsan_formats::cold::{COLD_AFTER_MS, ErasureCode};
+use xsan_formats::limits::{REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP};
+use xsan_formats::map::Durability;
+use xsan_formats::policy::{Compression, Locality, Media, Priority, Spread};
+use xsan_formats::proto::{LimitsChange, PolicyChange, SnapshotRule, SnapshotRules};
 
 use super::FieldError;
 use super::fields::{Fields, Reading};

@@ -1,6 +1,6 @@
 //! Checks the message for each kind of wrong field, and that `node.json` survives a round trip.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::*;
 

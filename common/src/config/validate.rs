@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use xsan_protocol::limits::{NAME_BYTES_MAX, SHARDS_MAX};
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_formats::limits::{NAME_BYTES_MAX, SHARDS_MAX};
+use xsan_formats::units::BLOCK_SIZE;
 
 use super::{FieldError, NodeConfig, Role, Startup};
 use crate::config::size::Size;

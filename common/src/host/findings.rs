@@ -1,7 +1,7 @@
 //! The findings of `xsan-cli doctor` about a host. `xsan-data --examine` contributes some, as JSON.
 
 use serde_json::{Value, json};
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {

@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::sync::LazyLock;
 
-use xsan_protocol::checksum::crc32c;
+use xsan_formats::checksum::crc32c;
 
 /// The kind of a client's process.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use rustix::net::netdevice;
 use socket2::{Domain, Socket, Type};
 use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
-use xsan_protocol::limits::NAME_BYTES_MAX;
-use xsan_protocol::proto::Beacon;
+use xsan_formats::limits::NAME_BYTES_MAX;
+use xsan_formats::proto::Beacon;
 
 use crate::host;
 

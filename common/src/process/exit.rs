@@ -13,7 +13,7 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::config::ConfigError;
 use crate::logging::{self, output};

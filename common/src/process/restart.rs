@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use xsan_protocol::backoff::Backoff;
+use xsan_formats::backoff::Backoff;
 
 /// Times of the supervisor. Tests use shorter ones.
 #[derive(Clone, Copy, Debug)]

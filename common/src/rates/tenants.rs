@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use xsan_protocol::proto::{QuotaGrant, QuotaUse, RateGrant, RateUse};
+use xsan_formats::proto::{QuotaGrant, QuotaUse, RateGrant, RateUse};
 
 use crate::rates::token_bucket::TokenBucket;
 

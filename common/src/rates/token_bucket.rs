@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use xsan_protocol::wire::demand::Use;
+use xsan_formats::wire::demand::Use;
 
 /// The smallest burst is the amount that a limit allows in this fraction of a second: 50 ms.
 /// Connections wait for at least a millisecond, and must not lose the allowance of that time.

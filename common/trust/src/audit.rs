@@ -18,8 +18,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::{AuditRecord, Role};
+use xsan_formats::error::Code;
+use xsan_formats::proto::{AuditRecord, Role};
 
 use crate::caller::Caller;
 use crate::keys::{hex, random};
@@ -245,7 +245,7 @@ pub fn describe(message: &dyn Debug) -> String {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::proto::{self, Roster};
+    use xsan_formats::proto::{self, Roster};
 
     use super::*;
     use crate::{Peer, Proof};
@@ -253,16 +253,16 @@ mod tests {
     #[test]
     fn a_description_has_the_given_fields_and_no_secret() {
         let change = Some(proto::LimitsChange { iops_max: Some(0), ..Default::default() });
-        let request = proto::LimitVolumeRequest { name: "a: 0,\nb".into(), change };
-        assert_eq!(describe(&request), r#"name: "a: 0,\nb" change: iops_max: 0"#);
+        let request = proto::PolicyChange { name: "a: 0,\nb".into(), limits: change, ..Default::default() };
+        assert_eq!(describe(&request), r#"name: "a: 0,\nb" limits: iops_max: 0"#);
         let remove = proto::RemoveDevice { path: "/a".into(), dry_run: false };
         let change = Some(proto::change_device_request::Change::Remove(remove));
         assert_eq!(
             describe(&proto::ChangeDeviceRequest { node: String::new(), change }),
             r#"change: Remove path: "/a""#
         );
-        let join = proto::JoinRequest { name: "n".into(), secret: "hidden".into(), ..Default::default() };
-        assert_eq!(describe(&join), r#"name: "n""#);
+        let webhook = proto::Webhook { name: "n".into(), token: "hidden".into(), ..Default::default() };
+        assert_eq!(describe(&webhook), r#"name: "n""#);
     }
 
     #[tokio::test]

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::{Rights, Role, Roster};
+use xsan_formats::error::Code;
+use xsan_formats::proto::{Rights, Role, Roster};
 
 /// Characters of a fingerprint that name an unknown key in the audit.
 const FINGERPRINT_SHOWN: usize = 16;

@@ -12,7 +12,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
-use xsan_protocol::proto::Authority;
+use xsan_formats::proto::Authority;
 
 use crate::keys::{Key, PublicKey, random, sha256};
 use crate::unix_ms;
@@ -117,7 +117,7 @@ pub fn user(name: &str, key: &PublicKey, authority: &Key, now: SystemTime) -> Ve
 }
 
 /// Makes a certificate that only carries a key. Nodes need no more.
-pub(crate) fn bare(key: &Key, now: SystemTime) -> Vec<u8> {
+pub fn bare(key: &Key, now: SystemTime) -> Vec<u8> {
     let new = parameters("XSAN key", Vec::new(), now + NODE_LIFETIME);
     new.self_signed(&*key.0).expect("the parameters are valid").der().to_vec()
 }

@@ -16,8 +16,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use prost::Message;
-use xsan_protocol::checksum::crc64;
-use xsan_protocol::proto::Roster;
+use xsan_formats::checksum::crc64;
+use xsan_formats::proto::Roster;
 
 use crate::keys::{Key, hex, is_fingerprint, random};
 

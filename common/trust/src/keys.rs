@@ -50,7 +50,7 @@ impl Key {
     }
 
     /// The key with the certificates that TLS sends for it.
-    pub(crate) fn certified(&self, chain: Vec<Vec<u8>>) -> Arc<CertifiedKey> {
+    pub fn certified(&self, chain: Vec<Vec<u8>>) -> Arc<CertifiedKey> {
         let secret = PrivatePkcs8KeyDer::from(self.0.serialized_der());
         let signer = rustls::crypto::ring::sign::any_ecdsa_type(&secret.into());
         let chain = chain.into_iter().map(CertificateDer::from).collect();

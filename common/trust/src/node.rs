@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig};
-use xsan_protocol::proto::{PlainClient, Roster};
+use xsan_formats::proto::{PlainClient, Roster};
 
 use crate::caller::{Caller, Peer};
 use crate::certificates::{self, NODE_RENEWAL};
@@ -147,7 +147,7 @@ impl Trust {
         Watch::new(&self.watched, socket, address, Instant::now())
     }
 
-    pub(crate) fn note_plain(&self, address: IpAddr, service: &'static str) {
+    pub fn note_plain(&self, address: IpAddr, service: &'static str) {
         lock(&self.watched).sockets.note_plain(address, service, Instant::now());
     }
 

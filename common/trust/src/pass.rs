@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use prost::Message;
 use rcgen::PublicKeyData;
-use xsan_protocol::proto::{Pass, PassClaims};
+use xsan_formats::proto::{Pass, PassClaims};
 
 use crate::caller::Proof;
 use crate::keys::{Key, PublicKey};

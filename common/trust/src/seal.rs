@@ -15,7 +15,7 @@
 use std::collections::HashMap;
 
 use ring::hmac::{self, HMAC_SHA256};
-use xsan_protocol::proto::BeatKey;
+use xsan_formats::proto::BeatKey;
 
 use crate::keys::random;
 

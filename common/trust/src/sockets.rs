@@ -14,7 +14,7 @@ use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use xsan_protocol::proto::{PlainClient, Roster};
+use xsan_formats::proto::{PlainClient, Roster};
 
 use crate::lock;
 use crate::node::View;

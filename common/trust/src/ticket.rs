@@ -8,10 +8,9 @@ use std::time::SystemTime;
 use base64_simd::URL_SAFE_NO_PAD;
 use prost::Message;
 use rustls::SignatureScheme;
-use xsan_protocol::proto::{Ticket, TicketClaims};
+use xsan_formats::proto::{Ticket, TicketClaims};
 
 use crate::caller::Proof;
-use crate::dial::Dialer;
 use crate::keys::PublicKey;
 use crate::{pass, unix_ms};
 
@@ -26,9 +25,8 @@ pub struct Issued {
     pub expires_unix_ms: u64,
 }
 
-/// Returns a ticket of the user that `dialer` connects as, unless it has no user's key.
-pub fn issue(dialer: &Dialer, end: SystemTime) -> Option<Issued> {
-    let Dialer::Tls(config) = dialer else { return None };
+/// Returns a ticket of the user that connects with `config`, unless that has no key.
+pub fn issue(config: &rustls::ClientConfig, end: SystemTime) -> Option<Issued> {
     let scheme = [SignatureScheme::ECDSA_NISTP256_SHA256];
     let own = config.client_auth_cert_resolver.resolve(&[], &scheme)?;
     let pass = own.cert.get(1).map(|pass| pass.to_vec()).unwrap_or_default();
@@ -73,9 +71,10 @@ mod tests {
     fn a_ticket_proves_its_key_until_its_end() {
         let (node, user, now) = (Key::generate(), Key::generate(), SystemTime::now());
         let authority = certificates::authority(&node, None, now).certificate;
-        let ticket = |pass, hours| {
-            let dialer = Dialer::with_key(&user, pass, &authority).expect("a valid authority");
-            issue(&dialer, now + hours * HOUR).expect("it has a key")
+        let ticket = |pass: Option<Vec<u8>>, hours| {
+            let chain = std::iter::once(certificates::bare(&user, now)).chain(pass).collect();
+            let config = crate::tls::client(user.certified(chain), &authority).expect("a valid authority");
+            issue(&config, now + hours * HOUR).expect("it has a key")
         };
         let text = ticket(None, 1).text.into_bytes();
         assert_eq!(check(&text, now), Some((Proof::Key(user.fingerprint()), unix_ms(now + HOUR))));
@@ -90,6 +89,5 @@ mod tests {
         assert!(matches!(check(of_root.text.as_bytes(), now), Some((Proof::Pass { .. }, _))));
         let borrowed = ticket(Some(pass::issue(&node, &node.public(), "root", now)), 1);
         assert_eq!(check(borrowed.text.as_bytes(), now), None);
-        assert!(issue(&Dialer::Plain, now + HOUR).is_none());
     }
 }

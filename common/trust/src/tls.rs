@@ -163,7 +163,7 @@ pub(crate) fn node_client(own: Arc<CertifiedKey>, protocols: &[&[u8]]) -> Arc<Cl
 }
 
 /// Returns the settings of a client that accepts the nodes of `authority`, unless that certificate is malformed.
-pub(crate) fn client(own: Arc<CertifiedKey>, authority: &[u8]) -> Option<Arc<ClientConfig>> {
+pub fn client(own: Arc<CertifiedKey>, authority: &[u8]) -> Option<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(authority.into()).ok()?;
     let builder = client_builder().with_root_certificates(roots);

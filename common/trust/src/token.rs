@@ -6,9 +6,9 @@
 //! A token for a peer admits one cluster: `xsanpeer1-DIGITS`. It names some nodes, with their keys.
 
 use prost::Message;
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::proto::PeerToken;
-use xsan_protocol::proto::peer_token::Entrance;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::proto::PeerToken;
+use xsan_formats::proto::peer_token::Entrance;
 
 use crate::keys::{hex, is_fingerprint, random, sha256, unhex};
 

@@ -9,8 +9,8 @@
 //!
 //! Rejected: credits of bytes for each gateway. Overwrites would use them up, and then wait for the leader.
 
-use xsan_protocol::proto::{MarkQuota, QuotaGrant, QuotaUse, RateGrant, RateUse, TenantQuota};
-use xsan_protocol::wire::demand::{Use, fair_rate};
+use xsan_formats::proto::{MarkQuota, QuotaGrant, QuotaUse, RateGrant, RateUse, TenantQuota};
+use xsan_formats::wire::demand::{Use, fair_rate};
 
 /// A tenant stops within this many bytes of its quota, or within a twentieth of it.
 const TOLERANCE_BYTES: u64 = 256 << 20;

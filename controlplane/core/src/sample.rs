@@ -1,11 +1,11 @@
 //! Small cluster states, for the tests of this crate and of the control process.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
-use xsan_protocol::map::{DataProcess, Durability, Store};
-use xsan_protocol::policy::Locality;
-use xsan_protocol::proto::change_roster::{AddPeer, Change, OfferAuthority};
-use xsan_protocol::proto::{
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
+use xsan_formats::map::{DataProcess, Durability, Store};
+use xsan_formats::policy::Locality;
+use xsan_formats::proto::change_roster::{AddPeer, Change, OfferAuthority};
+use xsan_formats::proto::{
     Authority, ChangeRoster, ErasureCode, MetaProcess, NodeKey, PolicyChange, SecureClusterRequest, Site,
     SiteNode, Stage,
 };
@@ -194,16 +194,15 @@ pub fn close(state: &mut ClusterState, name: &str, node: u32) {
 
 /// Creates a bucket. Equal arguments make the same request.
 pub fn add_bucket(name: &str, policy: &str, store: &str) -> Command {
-    let request = xsan_protocol::checksum::crc64(format!("{name} {policy} {store}").as_bytes());
+    let request = xsan_formats::checksum::crc64(format!("{name} {policy} {store}").as_bytes());
     let (name, policy, store) = (name.to_owned(), policy.to_owned(), store.to_owned());
-    let bucket =
-        Some(xsan_protocol::proto::CreateBucketRequest { name, policy, store, ..Default::default() });
+    let bucket = Some(xsan_formats::proto::CreateBucketRequest { name, policy, store, ..Default::default() });
     Command::AddBucket(AddBucket { bucket, created_unix_ms: NOW_UNIX_MS, request, default_replica_count: 2 })
 }
 
 /// Creates a file system. Equal arguments make the same request.
 pub fn add_file_system(name: &str, policy: &str) -> Command {
-    let new = xsan_protocol::proto::CreateFileSystemRequest {
+    let new = xsan_formats::proto::CreateFileSystemRequest {
         name: name.into(),
         policy: policy.into(),
         ..Default::default()
@@ -211,7 +210,7 @@ pub fn add_file_system(name: &str, policy: &str) -> Command {
     Command::AddFileSystem(AddFileSystem {
         file_system: Some(new),
         created_unix_ms: NOW_UNIX_MS,
-        request: xsan_protocol::checksum::crc64(format!("{name} {policy}").as_bytes()),
+        request: xsan_formats::checksum::crc64(format!("{name} {policy}").as_bytes()),
         default_replica_count: 2,
         stores_max: 0,
     })

@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 
 use time::UtcDateTime;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::SnapshotRule;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Volume;
+use xsan_formats::proto::SnapshotRule;
 
 use crate::state::ClusterState;
 

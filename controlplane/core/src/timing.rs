@@ -21,7 +21,7 @@
 
 use std::time::Duration;
 
-use xsan_protocol::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
+use xsan_formats::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
 
 /// How long a node may serve after it sent a beat that was granted.
 /// A longer lease survives longer elections. A shorter lease makes fail-over from a dead host faster.

@@ -8,11 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::limits::VOTERS_MAX;
-use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
-use xsan_protocol::proto::Voting;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::NodeId;
+use xsan_formats::limits::VOTERS_MAX;
+use xsan_formats::placement::DEFAULT_FAILURE_DOMAIN;
+use xsan_formats::proto::Voting;
 
 use crate::state::{ClusterState, Departure};
 

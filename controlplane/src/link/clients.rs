@@ -10,6 +10,8 @@ use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::clients::is_connected;
 use xsan_control_core::state::command::{ClientOfVolume, Command};
+use xsan_control_guests::Opener;
+use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
@@ -21,8 +23,6 @@ use super::attachments::Attachments;
 use super::peers;
 use super::server::LinkServer;
 use super::sessions::WaitingOpen;
-use crate::guests::Opener;
-use crate::raft::handle::ProposeError;
 
 /// Interval of the search for ended processes. A refused command repeats its request for longer.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -30,7 +30,7 @@ impl LinkServer {
             && volume.access != Access::Shared
             && !volume.attached_nodes.contains(&node)
             && state.map().volumes.of_lineage(volume.lineage).count() == 1
-            && crate::clock::unix_ms() < volume.created_unix_ms.saturating_add(NEW_FOR_MS);
+            && xsan_control_raft::clock::unix_ms() < volume.created_unix_ms.saturating_add(NEW_FOR_MS);
         let command = MoveHome { lineage: volume.lineage.0, home: node.0 };
         (is_due && (self.is_empty)(volume.lineage).await).then_some(command)
     }

@@ -7,7 +7,6 @@
 
 pub mod attachments;
 mod clients;
-pub mod frame;
 mod homes;
 mod nvme;
 mod peers;

@@ -26,28 +26,28 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DataStarted, StoreFailed};
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{SLOW_REPORT_INTERVAL, SPACE_REPORT_INTERVAL};
+use xsan_control_guests::Guests;
+use xsan_control_raft::channels::Channels;
+use xsan_control_raft::handle::RaftHandle;
+use xsan_control_raft::rollback::OwnRecord;
+use xsan_control_runtime::asked_peers::AskedPeers;
+use xsan_control_runtime::controller::Leader;
+use xsan_control_runtime::data_process::{Link, LinkError, Space};
+use xsan_control_runtime::frame::{self, FrameError};
+use xsan_control_runtime::probes::Probes;
+use xsan_control_runtime::proposals::decode_proposals;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Epoch, GroupId, Incarnation, MapVersion, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::{ClusterMap, DamagedStore, DataProcess, MapError};
-use xsan_protocol::proto;
-use xsan_protocol::proto::LinkMessage;
 use xsan_protocol::proto::group_proposal::Change;
 use xsan_protocol::proto::link_message::Body;
+use xsan_protocol::proto::{self, LinkMessage};
 
 use super::attachments::Attachments;
-use super::frame::{self, FrameError};
 use super::nvme::Reports;
 use super::pidfd::ProcessWatch;
 use super::sessions::{OPENS_MAX, WaitingOpen};
-use crate::asked_peers::AskedPeers;
-use crate::controller::Leader;
-use crate::data_process::{Link, LinkError, Space};
-use crate::guests::Guests;
-use crate::probes::Probes;
-use crate::raft::channels::Channels;
-use crate::raft::handle::RaftHandle;
-use crate::raft::rollback::OwnRecord;
 
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(300);
@@ -81,20 +81,6 @@ impl ConnectionError {
             Self::NoHello | Self::Pid { .. } => Code::FrameInvalid,
         }
     }
-}
-
-/// Binds the socket, for this user only. Replaces the socket file of an earlier process.
-///
-/// # Errors
-/// The path cannot be bound.
-pub fn bind(path: &Path) -> io::Result<UnixListener> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
 }
 
 #[derive(Clone)]
@@ -151,8 +137,13 @@ impl LinkServer {
         let incarnation = process.incarnation;
         let watch = ProcessWatch::open(pid)?;
         let (outbound, queued) = mpsc::channel(OUTBOUND_MAX);
-        let connection =
-            self.link.on_hello(crate::clock::now(), process, damaged, highest, outbound.clone())?;
+        let connection = self.link.on_hello(
+            xsan_control_raft::clock::now(),
+            process,
+            damaged,
+            highest,
+            outbound.clone(),
+        )?;
         tracing::info!(pid, %incarnation, "data process linked");
         let (attachments, reports) = (Attachments::default(), Reports::default());
         tokio::spawn(self.clone().watch_death(watch, incarnation));
@@ -403,7 +394,7 @@ impl LinkServer {
 
     fn on_status(&self, status: proto::DataStatus) {
         let version = MapVersion(status.map_version);
-        let failed = self.link.on_status(crate::clock::now(), status);
+        let failed = self.link.on_status(xsan_control_raft::clock::now(), status);
         if self.handle.state().awaits(version) {
             self.link.confirm();
         }
@@ -451,14 +442,14 @@ impl LinkServer {
     pub async fn report_slow(self) {
         loop {
             tokio::time::sleep(SLOW_REPORT_INTERVAL).await;
-            let nodes = self.link.slow_nodes(crate::clock::now());
+            let nodes = self.link.slow_nodes(xsan_control_raft::clock::now());
             if nodes.is_empty() {
                 continue;
             }
             let from = self.handle.node();
             match self.handle.leader() {
                 Some((leader, _)) if leader == from => {
-                    self.leader.on_slow_report(crate::clock::now(), from, nodes);
+                    self.leader.on_slow_report(xsan_control_raft::clock::now(), from, nodes);
                 }
                 Some((_, address)) => {
                     let Ok(mut client) = self.channels.client(&address) else { continue };
@@ -562,30 +553,6 @@ impl LinkServer {
 
 pub(super) fn link_error(code: Code, object: String) -> Body {
     Body::Error(proto::LinkError { code: u32::from(code.number()), object, message: String::new() })
-}
-
-/// Decodes proposals. Those that this release does not know are dropped.
-pub fn decode_proposals(message: &proto::GroupProposals) -> Vec<Proposal> {
-    let decode = |proposal: &proto::GroupProposal| {
-        let change = match Change::try_from(proposal.change) {
-            Ok(Change::Promote) => ProposedChange::Promote,
-            Ok(Change::Demote) if proposal.link_answers => ProposedChange::Demote,
-            Ok(Change::Demote) => ProposedChange::DemoteUnreached,
-            Ok(Change::Exclude) => ProposedChange::Exclude,
-            Ok(Change::Lead) => ProposedChange::Lead,
-            Ok(Change::Settle) => ProposedChange::Settle,
-            Ok(Change::Renew) => ProposedChange::Renew,
-            Ok(Change::SwitchKeeper) => ProposedChange::SwitchKeeper,
-            Ok(Change::Unspecified) | Err(_) => return None,
-        };
-        Some(Proposal {
-            group: GroupId(proposal.group),
-            epoch: Epoch(proposal.epoch),
-            node: NodeId(proposal.node),
-            change,
-        })
-    };
-    message.proposals.iter().filter_map(decode).collect()
 }
 
 #[cfg(test)]

@@ -20,20 +20,19 @@ use xsan_control_core::state::attach::is_owned_by_other;
 use xsan_control_core::state::command::{Attach, Command, Detach, Fence, Open, Reply};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::timing::LEADER_WAIT;
+use xsan_control_guests::Opener;
+use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, Incarnation, NodeId, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto;
-use xsan_protocol::proto::LinkMessage;
 use xsan_protocol::proto::link_message::Body;
+use xsan_protocol::proto::{self, LinkMessage};
 
 use super::attachments::{Attachments, Due};
 use super::server::{LinkServer, RETRY_INTERVAL, link_error};
-use crate::guests::Opener;
-use crate::raft::handle::ProposeError;
 
 /// Most opens in progress, and most opens that wait in the queue.
 /// Further opens are refused as `Busy`.

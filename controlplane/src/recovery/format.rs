@@ -4,12 +4,12 @@
 //! log is still right about such a group.
 
 use xsan_common::config::{Identities, NodeConfig};
+use xsan_control_api::observe::plans::{shortened, volumes_of};
+use xsan_control_raft::offline;
 use xsan_protocol::ids::StoreId;
 
 use super::RecoveryError;
 use crate::node::{NodeError, Settings, open_stores};
-use crate::observe::plans::{shortened, volumes_of};
-use crate::raft::offline;
 
 /// Checks the devices that this start would format. `given_up`: stores that the operator wants to lose.
 pub fn check(config: NodeConfig, given_up: &[StoreId]) -> Result<(), RecoveryError> {

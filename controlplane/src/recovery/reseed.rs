@@ -18,7 +18,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use prost::Message;
 use xsan_common::config::NodeConfig;
 use xsan_common::logging::output;
+use xsan_control_api::observe::plans::{shortened, volumes_of};
 use xsan_control_core::state::ClusterState;
+use xsan_control_raft::encoding::check_level;
+use xsan_control_raft::log_store::LogStore;
+use xsan_control_raft::offline;
 use xsan_protocol::backup::INVENTORY_FILE;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
@@ -28,10 +32,6 @@ use xsan_trust::{Directory, Key};
 
 use super::{RecoveryError, confirm, names};
 use crate::node::{NodeError, Settings};
-use crate::observe::plans::{shortened, volumes_of};
-use crate::raft::encoding::check_level;
-use crate::raft::log_store::LogStore;
-use crate::raft::offline;
 
 /// Reseeds this node from the file at `path`.
 pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryError> {

@@ -11,9 +11,9 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use xsan_common::config::Startup;
 use xsan_control_core::time::BootTime;
-use xsan_controlplane::link::frame;
+use xsan_control_raft::log_store::RaftIdentity;
+use xsan_control_runtime::frame;
 use xsan_controlplane::node::{ControlNode, Settings};
-use xsan_controlplane::raft::log_store::RaftIdentity;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::map::ClusterMap;
@@ -165,7 +165,7 @@ impl FakeData {
     }
 
     pub fn has_lease(&self) -> bool {
-        self.received().lease > xsan_controlplane::clock::now().0
+        self.received().lease > xsan_control_raft::clock::now().0
     }
 }
 
@@ -205,7 +205,7 @@ async fn run(path: std::path::PathBuf, hello: proto::DataHello, received: Arc<Mu
             tokio::time::sleep(Duration::from_millis(5)).await;
             let mut received = watched.lock().expect("no task panicked");
             if received.lease != 0 {
-                let left = BootTime(received.lease).since(xsan_controlplane::clock::now());
+                let left = BootTime(received.lease).since(xsan_control_raft::clock::now());
                 received.lapsed |= left.is_zero();
                 received.margin_min = Some(received.margin_min.map_or(left, |least| least.min(left)));
             }

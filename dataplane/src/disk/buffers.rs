@@ -34,7 +34,7 @@ use std::ops::{Deref, DerefMut, Range};
 use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 use crossbeam_queue::ArrayQueue;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 /// Slot size of each class. Every size is whole pages, so each slot is page-aligned.
 pub const CLASS_BYTES: [usize; 4] = [PAGE_SIZE, 16 * 1024, 128 * 1024, 1024 * 1024 + 64 * 1024];

@@ -10,7 +10,7 @@ use std::fmt;
 use aes::cipher::{BlockCipherDecrypt, BlockCipherEncrypt, KeyInit};
 use aes::{Aes256, Block};
 use ring::rand::{SecureRandom, SystemRandom};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 /// The key of the data, and then the key of the tweaks.
 pub type DeviceKey = [u8; 64];

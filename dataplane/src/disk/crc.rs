@@ -3,8 +3,8 @@
 //! The processor's CRC instruction can work on several independent streams, and pages are independent.
 //! Four pages at once take half the time that the library needs for them one by one, unless it has AVX-512.
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::units::PAGE_SIZE;
 
 const PAGES_AT_ONCE: usize = 4;
 
@@ -46,7 +46,7 @@ fn interleaved(run: &[u8; PAGES_AT_ONCE * PAGE_SIZE]) -> [u32; PAGES_AT_ONCE] {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::checksum::page_checksums;
+    use xsan_formats::checksum::page_checksums;
 
     use super::*;
     use crate::testing::Random;

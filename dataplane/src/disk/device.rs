@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::units::PAGE_SIZE;
 
 use crate::disk::os;
 use crate::disk::write_cache::{self, WriteCache};

@@ -150,7 +150,7 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use xsan_protocol::units::PAGE_SIZE;
+    use xsan_formats::units::PAGE_SIZE;
 
     use super::*;
 

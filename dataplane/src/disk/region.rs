@@ -7,8 +7,8 @@
 use std::io;
 use std::sync::Arc;
 
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::cipher::Cipher;
 use super::device::FileDevice;

@@ -20,9 +20,9 @@ use std::io;
 use std::rc::Rc;
 
 use xsan_common::host;
-use xsan_protocol::disk::superblock::OFFSETS;
-use xsan_protocol::error::Code;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::superblock::OFFSETS;
+use xsan_formats::error::Code;
+use xsan_formats::units::PAGE_SIZE;
 
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
 use crate::disk::eventfd::EventFd;

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use xsan_common::rates::tenants::Cost;
 use xsan_common::rates::token_bucket::TokenBucket;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Limits;
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Limits;
+use xsan_formats::units::UNIT_SIZE;
 
 use crate::disk::os;
 use crate::volume::request::{Present, Volumes};

@@ -2,8 +2,8 @@
 //!
 //! Pure functions for all gateways.
 
-use xsan_protocol::limits::FRAME_DATA_MAX;
-use xsan_protocol::units::{BLOCK_SIZE, UNIT_SIZE};
+use xsan_formats::limits::FRAME_DATA_MAX;
+use xsan_formats::units::{BLOCK_SIZE, UNIT_SIZE};
 
 use crate::volume::request::{ZEROES_BYTES, ZEROES_PARTS_MAX};
 

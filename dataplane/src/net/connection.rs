@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::TcpStream;
-use xsan_protocol::error::Code;
-use xsan_protocol::probe;
-use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
-use xsan_protocol::wire::session::{Hello, HelloError};
+use xsan_formats::error::Code;
+use xsan_formats::probe;
+use xsan_formats::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
+use xsan_formats::wire::session::{Hello, HelloError};
 use xsan_trust::{Caller, Trust};
 
 use super::frame::{Frame, PayloadError, Shape};
@@ -305,7 +305,7 @@ async fn send_hello(writer: &mut Writer<TcpStream>, hello: &Hello) -> Result<(),
     let payload = hello.encode();
     let mut header = Header::new(Opcode::Hello);
     header.payload_length = payload.len() as u32;
-    header.payload_crc = xsan_protocol::checksum::crc32c(&payload);
+    header.payload_crc = xsan_formats::checksum::crc32c(&payload);
     let bytes = [&header.encode()[..], &payload].concat();
     Ok(writer.write_all(bytes).await.0.map(drop)?)
 }
@@ -335,7 +335,7 @@ pub async fn receive_hello<R: AsyncReadRent>(receiver: &mut Receiver<R>) -> Resu
         return Err(HelloError::Length { found: length }.into());
     }
     let payload = receiver.bytes(length).await?;
-    let computed = xsan_protocol::checksum::crc32c(&payload);
+    let computed = xsan_formats::checksum::crc32c(&payload);
     if computed != header.payload_crc {
         return Err(PayloadError::Checksum { found: header.payload_crc, computed }.into());
     }

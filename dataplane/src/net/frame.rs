@@ -4,14 +4,14 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::{FRAME_MAX, PAGES_PER_WRITE_MAX};
-use xsan_protocol::units::PAGE_SIZE;
-use xsan_protocol::wire::demand::Demand;
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::{HEADER_SIZE, Header, Opcode, flags};
-use xsan_protocol::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
+use xsan_formats::checksum::crc32c;
+use xsan_formats::error::Code;
+use xsan_formats::limits::{FRAME_MAX, PAGES_PER_WRITE_MAX};
+use xsan_formats::units::PAGE_SIZE;
+use xsan_formats::wire::demand::Demand;
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::{HEADER_SIZE, Header, Opcode, flags};
+use xsan_formats::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
 
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;

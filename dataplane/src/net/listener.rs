@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use monoio::net::{ListenerOpts, TcpListener, TcpStream};
-use xsan_protocol::backoff::Backoff;
-use xsan_protocol::error::Code;
+use xsan_formats::backoff::Backoff;
+use xsan_formats::error::Code;
 
 /// Wait after a failed accept, for example for lack of file descriptors. It doubles with each failure.
 const WAIT_FIRST: Duration = Duration::from_millis(50);

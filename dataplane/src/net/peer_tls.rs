@@ -5,9 +5,9 @@
 use std::net::IpAddr;
 
 use monoio::net::TcpStream;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::Roster;
+use xsan_formats::error::Code;
+use xsan_formats::ids::NodeId;
+use xsan_formats::proto::Roster;
 use xsan_trust::tls::{self, FRAMES, FRAMES_PLAIN};
 use xsan_trust::{Peer, Trust};
 

@@ -10,10 +10,10 @@
 //!
 //! Invariant: no member of the map stands for two openings.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::StoreId;
-use xsan_protocol::map::{ClusterMap, Member, Store};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::StoreId;
+use xsan_formats::map::{ClusterMap, Member, Store};
+use xsan_formats::mutation::Mutation;
 
 use super::Replication;
 

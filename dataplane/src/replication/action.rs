@@ -2,13 +2,13 @@
 //!
 //! Plain data, used by `shard`, `volume` and `gateway`.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{
+use xsan_formats::error::Code;
+use xsan_formats::ids::{
     BlockIndex, BlockKey, Epoch, FencingToken, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId,
     VolumeHandle,
 };
-use xsan_protocol::map::Durability;
-use xsan_protocol::units::PageRange;
+use xsan_formats::map::Durability;
+use xsan_formats::units::PageRange;
 
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::net::frame::Frame;

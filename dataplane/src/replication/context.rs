@@ -5,15 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{
+use xsan_formats::error::Code;
+use xsan_formats::ids::{
     BlockKey, FencingToken, GroupId, Incarnation, Layer, MapVersion, NodeId, PoolId, Seq, StoreId, Version,
     VolumeHandle,
 };
-use xsan_protocol::map::Durability;
-use xsan_protocol::map::Room;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PageRange;
+use xsan_formats::map::Durability;
+use xsan_formats::map::Room;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PageRange;
 
 use super::action::{Action, Change, Origin, Reply, RequestId, Served};
 use super::background::BackgroundReads;
@@ -46,7 +46,7 @@ pub(super) enum Token {
     Pushed {
         group: GroupId,
         to: NodeId,
-        header: xsan_protocol::wire::header::Header,
+        header: xsan_formats::wire::header::Header,
     },
 }
 
@@ -117,7 +117,7 @@ pub(super) enum ReadPurpose {
     },
     Serve {
         to: NodeId,
-        header: xsan_protocol::wire::header::Header,
+        header: xsan_formats::wire::header::Header,
     },
     /// The primary's part of a scrub's check, with the pages that were found damaged.
     Scrub {
@@ -127,7 +127,7 @@ pub(super) enum ReadPurpose {
     /// A member's part of a scrub's check, with the versions of the units before the read.
     Check {
         to: NodeId,
-        header: xsan_protocol::wire::header::Header,
+        header: xsan_formats::wire::header::Header,
         versions: Vec<Version>,
     },
     /// Destage found damaged pages on node `at`.
@@ -437,13 +437,7 @@ impl Context<'_> {
         self.out.push(Action::Complete { request, result: Ok(reply), served });
     }
 
-    pub fn propose(
-        &mut self,
-        group: GroupId,
-        epoch: xsan_protocol::ids::Epoch,
-        node: NodeId,
-        change: Change,
-    ) {
+    pub fn propose(&mut self, group: GroupId, epoch: xsan_formats::ids::Epoch, node: NodeId, change: Change) {
         self.out.push(Action::Propose { group, epoch, node, change });
     }
 

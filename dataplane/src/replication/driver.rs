@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use imbl::ordmap::DiffItem;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, Lineage, NodeId, PoolId, StoreId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Epoch, GroupId, Lineage, NodeId, PoolId, StoreId};
+use xsan_formats::map::ClusterMap;
 
 use super::action::{Action, Change, GroupOperation, Reply, RequestId, Served};
 use super::context::Stores;

@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{Epoch, GroupId, NodeId, StoreId};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::{Epoch, GroupId, NodeId, StoreId};
+use xsan_formats::mutation::Mutation;
 
 use super::action::Action;
 

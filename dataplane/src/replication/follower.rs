@@ -7,14 +7,14 @@
 //! Invariant: after a new epoch of the map, the old primary's frames are accepted until the new one sends
 //! Peer or LearnStart. The answer to that is the fence: it includes everything that was confirmed before.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, MapVersion, NodeId, Seq, Version};
-use xsan_protocol::map;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::header::{Header, Opcode, flags};
-use xsan_protocol::wire::replication::PeerInfo;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, Epoch, GroupId, MapVersion, NodeId, Seq, Version};
+use xsan_formats::map;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::header::{Header, Opcode, flags};
+use xsan_formats::wire::replication::PeerInfo;
 
 use super::action::Action;
 use super::context::{Context, Shared};

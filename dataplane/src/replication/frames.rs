@@ -2,13 +2,13 @@
 //!
 //! Used by the other files of `replication`. A malformed frame of a peer is refused and causes no panic.
 
-use xsan_protocol::cold::Stub;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, MapVersion, Seq, Version};
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
-use xsan_protocol::wire::header::{Header, Opcode, flags};
-use xsan_protocol::wire::replication::{AppendMeta, EntryKind, PushMeta};
+use xsan_formats::cold::Stub;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, MapVersion, Seq, Version};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
+use xsan_formats::wire::header::{Header, Opcode, flags};
+use xsan_formats::wire::replication::{AppendMeta, EntryKind, PushMeta};
 
 use crate::net::frame::{Frame, Meta};
 use crate::store::{Entry, PageData};

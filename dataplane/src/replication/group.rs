@@ -5,11 +5,11 @@
 //!
 //! Invariant: the epoch only grows; it is the map's.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, NodeId, Seq};
-use xsan_protocol::map;
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::header::{Header, Opcode};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Epoch, NodeId, Seq};
+use xsan_formats::map;
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::header::{Header, Opcode};
 
 use super::action::Request;
 use super::context::{Context, ReadJob, ReadPurpose, RepairJob, Token};

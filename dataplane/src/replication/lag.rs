@@ -3,7 +3,7 @@
 //! - `replica` measures its journal against the entries that it received.
 //! - `primary` measures a learner against the acknowledged entries.
 
-use xsan_protocol::ids::Seq;
+use xsan_formats::ids::Seq;
 
 /// The newest entry that was wanted when the lag began, and that time. `None`: no entry is missing.
 #[derive(Clone, Copy, Debug, Default)]

@@ -12,11 +12,11 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, Seq, StoreId, Version};
-use xsan_protocol::units::PAGES_PER_UNIT;
-use xsan_protocol::wire::header::{Header, Opcode};
-use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, block_digest};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, Seq, StoreId, Version};
+use xsan_formats::units::PAGES_PER_UNIT;
+use xsan_formats::wire::header::{Header, Opcode};
+use xsan_formats::wire::replication::{BlockDigest, BlockVersions, block_digest};
 use zerocopy::IntoBytes;
 
 use super::action::Action;
@@ -34,7 +34,7 @@ const BLOCKS_REPORTED_MAX: usize = 1024;
 const BLOCKS_SCANNED: usize = 256;
 
 const _: () =
-    assert!(BLOCKS_REPORTED_MAX * size_of::<BlockVersions>() <= xsan_protocol::limits::FRAME_DATA_MAX);
+    assert!(BLOCKS_REPORTED_MAX * size_of::<BlockVersions>() <= xsan_formats::limits::FRAME_DATA_MAX);
 
 #[derive(Debug, Default)]
 pub(super) struct Learning {
@@ -255,7 +255,7 @@ fn answer_start(context: &mut Context<'_>, to: NodeId, header: &Header) {
 /// Also returns the last key compared: an early one when many blocks differ.
 pub(super) fn differing(
     view: &dyn StoreView,
-    group: xsan_protocol::ids::GroupId,
+    group: xsan_formats::ids::GroupId,
     first: BlockKey,
     list: &[BlockDigest],
 ) -> (Vec<BlockVersions>, BlockKey) {

@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
-use xsan_protocol::map::{ClusterMap, Merge, MoveStage, Room, Volume};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
+use xsan_formats::map::{ClusterMap, Merge, MoveStage, Room, Volume};
+use xsan_formats::mutation::Mutation;
 
 pub(super) use space::Units;
 

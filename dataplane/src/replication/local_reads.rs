@@ -14,10 +14,10 @@
 //!
 //! Source: Terrace and Freedman, "Object Storage on CRAQ", ATC '09.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, VolumeHandle};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PageRange;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, VolumeHandle};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PageRange;
 
 use super::action::{GroupOperation, Origin, Reply, Request, Urgency};
 use super::context::{Context, ReadJob, ReadPurpose};

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, MapVersion, StoreId};
-use xsan_protocol::map::{self, ClusterMap};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Epoch, GroupId, MapVersion, StoreId};
+use xsan_formats::map::{self, ClusterMap};
 
 use super::action::Action;
 use super::context::{Context, RepairJob, Shared, Stores};

@@ -3,9 +3,9 @@
 //! A primary keeps acknowledged entries for learners that lack them. A learner holds entries that its own
 //! device has not taken. Beyond these bounds, learners start again or send less.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::error::Code;
+use xsan_formats::ids::GroupId;
+use xsan_formats::mutation::Mutation;
 
 use super::Replication;
 use super::action::Action;

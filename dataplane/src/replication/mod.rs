@@ -17,11 +17,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{
+use xsan_formats::error::Code;
+use xsan_formats::ids::{
     GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId,
 };
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::wire::header::Opcode;
 
 mod absence;
 mod action;

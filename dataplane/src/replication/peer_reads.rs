@@ -2,13 +2,13 @@
 //!
 //! Used by `follower`, which starts them, and by `group`, which passes on the result.
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, Version};
-use xsan_protocol::limits::FRAME_DATA_MAX;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
-use xsan_protocol::wire::header::{Header, Opcode};
-use xsan_protocol::wire::replication::UnitChecksums;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, Version};
+use xsan_formats::limits::FRAME_DATA_MAX;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::wire::header::{Header, Opcode};
+use xsan_formats::wire::replication::UnitChecksums;
 use zerocopy::IntoBytes;
 
 use super::context::{Context, ReadJob, ReadPurpose};

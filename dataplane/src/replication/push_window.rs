@@ -11,7 +11,7 @@
 
 use std::collections::HashMap;
 
-use xsan_protocol::ids::StoreId;
+use xsan_formats::ids::StoreId;
 
 /// Maximum number of units in flight, to one store and to all stores together.
 const PUSHES_MAX: usize = 16;

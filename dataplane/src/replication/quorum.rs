@@ -8,8 +8,8 @@
 //!
 //! Source: Lin et al., "PacificA: Replication in Log-Based Distributed Storage Systems", 2008.
 
-use xsan_protocol::ids::{NodeId, Seq};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::mutation::Mutation;
 
 #[derive(Debug)]
 pub(super) struct Quorum {

@@ -12,9 +12,9 @@
 //!
 //! Used by `Replication`.
 
-use xsan_protocol::ids::{BlockKey, GroupId, NodeId, Seq, StoreId, Version};
-use xsan_protocol::map::{self, ClusterMap};
-use xsan_protocol::units::UNITS_PER_BLOCK;
+use xsan_formats::ids::{BlockKey, GroupId, NodeId, Seq, StoreId, Version};
+use xsan_formats::map::{self, ClusterMap};
+use xsan_formats::units::UNITS_PER_BLOCK;
 
 use super::action::Action;
 use super::context::Context;

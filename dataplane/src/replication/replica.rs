@@ -16,8 +16,8 @@ mod invariants;
 
 use std::collections::VecDeque;
 
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, Seq, StoreId, Version};
-use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
+use xsan_formats::ids::{BlockKey, GroupId, Layer, Seq, StoreId, Version};
+use xsan_formats::units::{PageRange, UNITS_PER_BLOCK};
 
 use super::action::Action;
 use super::context::Context;

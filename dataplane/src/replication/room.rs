@@ -17,11 +17,11 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, GroupId, Lineage, StoreId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, GroupId, Lineage, StoreId};
+use xsan_formats::map::ClusterMap;
 
 use super::Replication;
 use super::context::{Context, Shared};

@@ -3,7 +3,7 @@
 //! The control plane orders scrubs; the shard carries out one at a time (`primary::scrub`).
 //! A scrub reads at the ordered rate, less beside busy clients (`pace`), and not at all beside a resync.
 
-use xsan_protocol::ids::{GroupId, Lineage};
+use xsan_formats::ids::{GroupId, Lineage};
 
 /// Unused rate is kept for this long.
 const BURST_NS: u64 = 40_000_000;

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{BlockKey, Layer, Seq, Version, VolumeHandle};
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::ids::{BlockKey, Layer, Seq, Version, VolumeHandle};
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::context::Context;
 use super::lineages::{Generation, LayerTree, View};

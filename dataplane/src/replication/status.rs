@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{GroupId, Lineage, NodeId, StoreId};
+use xsan_formats::ids::{GroupId, Lineage, NodeId, StoreId};
 
 use crate::stats::Recent;
 
@@ -81,7 +81,7 @@ pub struct ReplicationStatus {
     pub counters: Counters,
     pub slow_members: Vec<SlowMember>,
     pub missing_fragments: Vec<MissingFragments>,
-    pub damage: Vec<xsan_protocol::proto::GroupDamage>,
+    pub damage: Vec<xsan_formats::proto::GroupDamage>,
     pub repaired_fragment_pages: BTreeMap<StoreId, u64>,
 }
 

@@ -1,7 +1,7 @@
 //! Passes the events and refusals of the stores to the groups and keepers that wait for them.
 
-use xsan_protocol::ids::{GroupId, StoreId};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::ids::{GroupId, StoreId};
+use xsan_formats::wire::header::Opcode;
 
 use super::context::{Context, Token};
 use super::flush::FlushWaiter;

@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion};
-use xsan_protocol::map::MOVED;
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion};
+use xsan_formats::map::MOVED;
+use xsan_formats::units::UNIT_SIZE;
 
 use super::lineages::{LayerTree, Lineages, Units};
 use crate::store::{ContentStamp, LayerUnits, Store};

@@ -22,9 +22,9 @@ use std::time::{Duration, Instant};
 
 use xsan_common::config::{ConfigError, NodeConfig};
 use xsan_common::rates::tenants::Tenants;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, Incarnation, ShardIndex, StoreId};
-use xsan_protocol::{map, proto};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, Incarnation, ShardIndex, StoreId};
+use xsan_formats::{map, proto};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Trust, certificates};
 
@@ -73,7 +73,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 fn boot_id() -> Result<BootId, BootError> {
     let what = "/proc/sys/kernel/random/boot_id";
     let text = std::fs::read(what).map_err(|source| BootError::System { what, source })?;
-    Ok(BootId(xsan_protocol::checksum::crc64(&text)))
+    Ok(BootId(xsan_formats::checksum::crc64(&text)))
 }
 
 /// The parameters of a shard's thread.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use xsan_common::rates::tenants::Tenants;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, ShardIndex, VolumeId};
-use xsan_protocol::map::{ClusterMap, MapError, Volume};
-use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{self, LinkMessage};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, ShardIndex, VolumeId};
+use xsan_formats::map::{ClusterMap, MapError, Volume};
+use xsan_formats::proto::link_message::Body;
+use xsan_formats::proto::{self, LinkMessage};
 
 use super::devices::{DeviceCommand, DeviceNews};
 use super::link::{LinkEvent, LinkSender};

@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use xsan_common::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
-use xsan_protocol::{map, proto};
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ClusterId, NodeId, ShardIndex, StoreId};
+use xsan_formats::{map, proto};
 
 use super::boot::BootError;
 use super::failures::Failures;

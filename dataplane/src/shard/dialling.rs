@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use xsan_common::process::open_files;
-use xsan_protocol::backoff::Backoff;
-use xsan_protocol::ids::{Incarnation, ShardIndex};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::backoff::Backoff;
+use xsan_formats::ids::{Incarnation, ShardIndex};
+use xsan_formats::map::ClusterMap;
 
 use super::peers::{ConnectionId, PeerShard, is_answer};
 use super::tasks::Connections;

@@ -10,8 +10,8 @@ use xsan_common::config::size::Amount;
 use xsan_common::config::{NodeConfig, Role, Storage};
 use xsan_common::host;
 use xsan_common::host::findings::{Examination, Finding};
-use xsan_protocol::error::Code;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::devices::NodeKeys;
 use super::memory::Needs;

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use xsan_common::config;
-use xsan_protocol::ids::{Incarnation, StoreId};
+use xsan_formats::ids::{Incarnation, StoreId};
 
 use crate::store::StoreMark;
 

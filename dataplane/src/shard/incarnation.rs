@@ -20,7 +20,7 @@ use std::io;
 use std::path::Path;
 
 use xsan_common::config;
-use xsan_protocol::ids::Incarnation;
+use xsan_formats::ids::Incarnation;
 
 /// File with the last number used, in decimal.
 pub const FILE: &str = "incarnation";

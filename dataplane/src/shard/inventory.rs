@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use prost::Message;
 use xsan_common::config::{self, NodeConfig};
-use xsan_protocol::backup::INVENTORY_FILE;
-use xsan_protocol::ids::{BlockKey, Incarnation, Version};
-use xsan_protocol::proto::{Inventory, LayerEnd, StateBackup, StoreInventory};
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
+use xsan_formats::backup::INVENTORY_FILE;
+use xsan_formats::ids::{BlockKey, Incarnation, Version};
+use xsan_formats::proto::{Inventory, LayerEnd, StateBackup, StoreInventory};
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
 
 use super::boot::BootError;
 use super::devices::DeviceSet;

@@ -1,7 +1,7 @@
 //! Carries requests to the shards of keepers, and their replies back. A keeper may be on this node, or on this shard.
 
-use xsan_protocol::ids::{NodeId, StoreId};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::ids::{NodeId, StoreId};
+use xsan_formats::wire::header::Opcode;
 
 use super::Shard;
 use super::message::Message;

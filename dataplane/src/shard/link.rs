@@ -15,10 +15,10 @@ use std::time::Duration;
 use monoio::io::{AsyncReadRentExt, AsyncWriteRent, AsyncWriteRentExt};
 use monoio::net::UnixStream;
 use prost::Message;
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{DataHello, LinkMessage};
-use xsan_protocol::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
+use xsan_formats::checksum::crc32c;
+use xsan_formats::proto::link_message::Body;
+use xsan_formats::proto::{DataHello, LinkMessage};
+use xsan_formats::wire::header::{HEADER_SIZE, Header, HeaderError, Opcode};
 
 use crate::disk::runtime::spawn;
 use crate::net::halves::{self, ReadHalf, WriteHalf};

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use crossbeam_queue::ArrayQueue;
 use rtrb::{Consumer, Producer, RingBuffer};
-use xsan_protocol::ids::ShardIndex;
+use xsan_formats::ids::ShardIndex;
 
 use super::parker::Parker;
 use crate::disk::eventfd::EventFd;

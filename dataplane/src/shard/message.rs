@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
-use xsan_protocol::disk::StoreFormat;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, MapVersion, PoolId, StoreId, VolumeId};
-use xsan_protocol::map::{ClusterMap, Volume};
-use xsan_protocol::proto;
+use xsan_formats::disk::StoreFormat;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, GroupId, MapVersion, PoolId, StoreId, VolumeId};
+use xsan_formats::map::{ClusterMap, Volume};
+use xsan_formats::proto;
 
 use super::boot::{BootError, Handover};
 use super::devices::DeviceNews;

@@ -23,12 +23,12 @@ use std::sync::Arc;
 use std::sync::atomic::{self, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ClusterId, GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, StoreId};
-use xsan_protocol::map::{ClusterMap, Volume};
-use xsan_protocol::proto;
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::session::Hello;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ClusterId, GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, StoreId};
+use xsan_formats::map::{ClusterMap, Volume};
+use xsan_formats::proto;
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::session::Hello;
 
 use crate::disk::buffers::{BufferPool, Claim};
 use crate::disk::driver::NoIoUring;

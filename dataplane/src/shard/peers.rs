@@ -13,9 +13,9 @@
 
 use std::cell::Cell;
 
-use xsan_protocol::ids::{GroupId, Incarnation, NodeId, ShardIndex};
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::session::Hello;
+use xsan_formats::ids::{GroupId, Incarnation, NodeId, ShardIndex};
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::session::Hello;
 
 use crate::hash::DeterministicMap;
 use crate::net::connection::Outbox;
@@ -251,8 +251,8 @@ pub const fn is_answer(opcode: Opcode) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::ClusterId;
-    use xsan_protocol::wire::header::Header;
+    use xsan_formats::ids::ClusterId;
+    use xsan_formats::wire::header::Header;
 
     use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, Version, VolumeId};
-use xsan_protocol::proto;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, GroupId, Layer, Version, VolumeId};
+use xsan_formats::proto;
 
 use super::{BrokenStore, Devices, Question, Report, Shard};
 use crate::disk::os;

@@ -3,9 +3,9 @@
 //! `boot` and the thread of the devices add and close stores, and give them read caches.
 
 use xsan_common::config::Media;
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
 
 use super::Shard;
 use super::boot::BootError;

@@ -13,9 +13,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use xsan_common::config::size::Amount;
 use xsan_common::config::{Device as Listed, Media, WriteCache};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ShardIndex, StoreId};
-use xsan_protocol::{map, proto};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ShardIndex, StoreId};
+use xsan_formats::{map, proto};
 
 use super::boot::BootError;
 use super::failures::Failures;

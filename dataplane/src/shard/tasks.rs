@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use monoio::net::TcpListener;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::ShardIndex;
-use xsan_protocol::wire::session::Hello;
+use xsan_formats::error::Code;
+use xsan_formats::ids::ShardIndex;
+use xsan_formats::wire::session::Hello;
 use xsan_trust::{Guard, Proof};
 
 use super::dialling::FileWarnings;

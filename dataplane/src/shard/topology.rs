@@ -9,8 +9,8 @@ use hwlocality::Topology;
 use hwlocality::memory::binding::{Bytes, MemoryBindingFlags, MemoryBindingPolicy};
 use hwlocality::object::types::ObjectType;
 use xsan_common::config::{DeviceChanges, NodeConfig, Numa};
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::SHARDS_MAX;
+use xsan_formats::error::Code;
+use xsan_formats::limits::SHARDS_MAX;
 
 use super::nearness;
 use crate::disk::buffers::BufferPool;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
-use xsan_protocol::limits::IO_TIMEOUT;
-use xsan_protocol::map::{ClusterMap, Durability, Volume};
+use xsan_formats::error::{Code, Retry};
+use xsan_formats::ids::{GroupId, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
+use xsan_formats::limits::IO_TIMEOUT;
+use xsan_formats::map::{ClusterMap, Durability, Volume};
 
 use super::{Admissions, Event, Handle, Identity, Message, Opened, Opens};
 use crate::disk::os;
@@ -220,7 +220,7 @@ impl Drop for Attached<'_> {
 mod tests {
     use std::future::Future;
 
-    use xsan_protocol::ids::{Lineage, VolumeHandle};
+    use xsan_formats::ids::{Lineage, VolumeHandle};
 
     use super::*;
     use crate::disk::driver::Driver;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::wire::header::Header;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::wire::header::Header;
 
 use super::control::Outcome;
 use super::peers::{Accepted, Closed, Dialled};

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use xsan_protocol::ids::{Layer, Lineage, ShardIndex};
-use xsan_protocol::proto;
+use xsan_formats::ids::{Layer, Lineage, ShardIndex};
+use xsan_formats::proto;
 
 use super::{Event, Message, Shard};
 use crate::disk::os;

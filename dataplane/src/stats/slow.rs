@@ -4,8 +4,8 @@
 
 use std::cell::Cell;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::map::ClusterMap;
 
 use super::volumes::PartTimes;
 

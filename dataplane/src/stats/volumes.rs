@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::proto;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::proto;
 
 use super::{histogram_with, latency_message};
 use crate::replication::Served;

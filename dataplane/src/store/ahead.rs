@@ -10,9 +10,9 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use xsan_protocol::ids::{BlockKey, GroupId, Lineage, Version};
-use xsan_protocol::policy::Priority;
-use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::ids::{BlockKey, GroupId, Lineage, Version};
+use xsan_formats::policy::Priority;
+use xsan_formats::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::engine::Store;
 use super::read::Reader;

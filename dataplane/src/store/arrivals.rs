@@ -14,9 +14,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::PageRange;
 
 use super::Entry;
 use super::engine::Store;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{GroupId, Seq};
+use xsan_formats::ids::{GroupId, Seq};
 
 use super::cold::{pages_of_push, previous_of_push, reservation_of_push};
 use super::engine::Store;

@@ -17,12 +17,12 @@
 //! - A chunk is written after the data and before the checkpoint that counts it.
 //! - A chunk is overwritten only when whole records on stable media include all its changes.
 //!
-//! The format is in `xsan_protocol::disk::changes`.
+//! The format is in `xsan_formats::disk::changes`.
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
-use xsan_protocol::disk::changes::{CHUNK_BYTES_MAX, change_bytes, chunk_bytes};
-use xsan_protocol::disk::checkpoint::ChangeLogMark;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::block_record::SLOT_SIZE;
+use xsan_formats::disk::changes::{CHUNK_BYTES_MAX, change_bytes, chunk_bytes};
+use xsan_formats::disk::checkpoint::ChangeLogMark;
+use xsan_formats::units::PAGE_SIZE;
 
 /// The log takes the number of slots divided by this value, which is about 0.4 % of the device.
 /// A larger log holds more small blocks, and lets more changes of a block share one whole record.

@@ -7,9 +7,9 @@
 use std::cell::RefCell;
 use std::ops::Range;
 
-use xsan_protocol::disk::block_record::PACKED_PAGES_MAX;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
+use xsan_formats::disk::block_record::PACKED_PAGES_MAX;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
 use zstd::bulk::{Compressor, Decompressor};
 
 const PIECES: usize = 4;

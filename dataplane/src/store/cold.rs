@@ -5,9 +5,9 @@
 //!
 //! Invariant: no such record is written before both superblocks have format 3.
 
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::reserve::{Reservation, SpaceNeeded};
 use super::room::Reserve;

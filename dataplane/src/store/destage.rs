@@ -64,12 +64,12 @@ mod unpack;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_protocol::disk::block_record::{BlockRecord, SLOT_SIZE};
-use xsan_protocol::disk::checkpoint::{ChangeLogMark, Checkpoint, GroupRow};
-use xsan_protocol::ids::Version;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::block_record::{BlockRecord, SLOT_SIZE};
+use xsan_formats::disk::checkpoint::{ChangeLogMark, Checkpoint, GroupRow};
+use xsan_formats::ids::Version;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::change_log::ChangeLog;
 use super::engine::Store;

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::units::UNIT_SIZE;
 
 use super::CopyReserve;
 use super::allocator::Units;

@@ -17,11 +17,11 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::disk::StoreFormat;
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::ids::{GroupId, Seq, StoreId, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::StoreFormat;
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::ids::{GroupId, Seq, StoreId, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::ahead::Ahead;
 use super::allocator::{Slots, Units};

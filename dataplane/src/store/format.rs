@@ -7,13 +7,13 @@
 
 use std::io;
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
-use xsan_protocol::disk::checkpoint::{self, Checkpoint};
-use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock, WRAPPED_KEY_BYTES};
-use xsan_protocol::disk::{DiskFormatError, StoreFormat};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ClusterId, NodeId, StoreId};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::block_record::SLOT_SIZE;
+use xsan_formats::disk::checkpoint::{self, Checkpoint};
+use xsan_formats::disk::superblock::{self, Extent, Role, Superblock, WRAPPED_KEY_BYTES};
+use xsan_formats::disk::{DiskFormatError, StoreFormat};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ClusterId, NodeId, StoreId};
+use xsan_formats::units::PAGE_SIZE;
 
 use super::engine::Store;
 use super::layout::{CHECKPOINTS_OFFSET, Layout, TooSmall};

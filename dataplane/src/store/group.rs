@@ -10,9 +10,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use xsan_protocol::disk::checkpoint::GroupRow;
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
-use xsan_protocol::units::PageRange;
+use xsan_formats::disk::checkpoint::GroupRow;
+use xsan_formats::ids::{BlockKey, GroupId, Seq, Version};
+use xsan_formats::units::PageRange;
 
 use super::index::{Change, Index};
 use super::relog::Relog;

@@ -8,8 +8,8 @@
 //!
 //! Invariant: nothing is written past the old end before both superblocks on stable media name the new end.
 
-use xsan_protocol::disk::superblock::{self, Extent, Role, Superblock};
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::disk::superblock::{self, Extent, Role, Superblock};
+use xsan_formats::units::UNIT_SIZE;
 
 use super::engine::Store;
 use super::format::{FormatError, buffer, read_superblock, write_superblocks};

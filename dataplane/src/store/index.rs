@@ -35,11 +35,11 @@ mod state;
 use crate::hash::DeterministicMap;
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::disk::block_record::NO_CAPACITY;
-use xsan_protocol::disk::changes::change_bytes;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::disk::block_record::NO_CAPACITY;
+use xsan_formats::disk::changes::change_bytes;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::reserve::SpaceNeeded;
 pub use apply::Change;

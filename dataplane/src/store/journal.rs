@@ -18,12 +18,12 @@ mod invariants;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use xsan_protocol::disk::journal::{
+use xsan_formats::disk::journal::{
     BatchHeader, DATA_PAGES_MAX, DESCRIPTORS_MAX, Descriptor, HeadWriter, Kind, head_bytes,
 };
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::ids::{BlockKey, GroupId, Seq, StoreId, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use super::cold::{pages_of_push, previous_of_push};
 use super::relog::RelogPlace;

@@ -8,11 +8,11 @@
 //! - The order of the parts is superblocks, checkpoints, journal, records, units.
 //! - The journal has room for eight of its largest batches, so a jump over the ring's end always fits.
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
-use xsan_protocol::disk::superblock::{Extent, Superblock};
-use xsan_protocol::disk::{checkpoint, journal, superblock};
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
+use xsan_formats::disk::block_record::SLOT_SIZE;
+use xsan_formats::disk::superblock::{Extent, Superblock};
+use xsan_formats::disk::{checkpoint, journal, superblock};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE};
 
 use crate::io::DeviceRole;
 

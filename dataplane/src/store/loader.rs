@@ -13,10 +13,10 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE, UnitRecord};
-use xsan_protocol::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE, Sheet, digest};
-use xsan_protocol::ids::{BlockKey, GroupId};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
+use xsan_formats::disk::block_record::{BlockRecord, RECORD_SIZE, UnitRecord};
+use xsan_formats::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE, Sheet, digest};
+use xsan_formats::ids::{BlockKey, GroupId};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
 
 use super::codec;
 use super::engine::{Store, read_buffer};

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::units::UNIT_SIZE;
 
 use super::engine::Store;
 

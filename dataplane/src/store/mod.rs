@@ -50,10 +50,10 @@ mod view;
 
 use std::sync::Arc;
 
-use xsan_protocol::cold::Stub;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, Version};
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::cold::Stub;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, Version};
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
 
 use crate::disk::buffers::{Buffer, BufferMut};
 

@@ -4,7 +4,7 @@
 //!
 //! Invariant: each operation has a number of its own, and completes once.
 
-use xsan_protocol::ids::{BlockKey, GroupId};
+use xsan_formats::ids::{BlockKey, GroupId};
 
 use super::destage::Unpack;
 use super::unflushed::Unflushed;

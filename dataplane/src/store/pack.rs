@@ -17,11 +17,11 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::disk::block_record::Packing;
-use xsan_protocol::ids::{BlockKey, GroupId};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::disk::block_record::Packing;
+use xsan_formats::ids::{BlockKey, GroupId};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::arrivals::{Arrival, Arrivals};
 use super::engine::Store;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::index::Change;
 use crate::disk::buffers::{Buffer, BufferPool};

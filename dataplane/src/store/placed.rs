@@ -18,10 +18,10 @@
 //! Placing needs the change log, because its checkpoints keep older releases away from the store.
 //! With a cache device all data goes through the journal: its flush covers only that device.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::disk::checkpoint::Checkpoint;
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::disk::checkpoint::Checkpoint;
+use xsan_formats::ids::GroupId;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::engine::Store;
 use super::room::Reserve;

@@ -2,9 +2,9 @@
 //!
 //! The driver derives them from the cluster map. A store has no entry for a lineage with the default values.
 
-use xsan_protocol::ids::{BlockKey, Layer, Lineage, VolumeHandle};
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::policy::{Compression, Priority};
+use xsan_formats::ids::{BlockKey, Layer, Lineage, VolumeHandle};
+use xsan_formats::map::ClusterMap;
+use xsan_formats::policy::{Compression, Priority};
 
 use super::engine::Store;
 use crate::hash::DeterministicMap;

@@ -15,12 +15,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use xsan_protocol::checksum::ZERO_PAGE;
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::ids::{BlockKey, GroupId, VolumeHandle};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::policy::{Compression, Priority};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::checksum::ZERO_PAGE;
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::ids::{BlockKey, GroupId, VolumeHandle};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::policy::{Compression, Priority};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::ahead::Loaded;
 use super::engine::{Store, mismatches, read_buffer};

@@ -11,9 +11,9 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::units::UNIT_SIZE;
 
 use super::engine::Store;
 use super::operations::DeviceOperation;

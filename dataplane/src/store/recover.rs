@@ -49,15 +49,15 @@ mod replay;
 use std::collections::BTreeMap;
 use std::io;
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::disk::block_record::{NO_CAPACITY, RECORD_SIZE};
-use xsan_protocol::disk::checkpoint::{self, Checkpoint};
-use xsan_protocol::disk::summary::Head;
-use xsan_protocol::disk::superblock::Superblock;
-use xsan_protocol::disk::{COUNTER_END, DiskFormatError};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, Seq};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::disk::block_record::{NO_CAPACITY, RECORD_SIZE};
+use xsan_formats::disk::checkpoint::{self, Checkpoint};
+use xsan_formats::disk::summary::Head;
+use xsan_formats::disk::superblock::Superblock;
+use xsan_formats::disk::{COUNTER_END, DiskFormatError};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, GroupId, Seq};
+use xsan_formats::units::PAGE_SIZE;
 
 use super::allocator::{Slots, Units};
 use super::change_log::ChangeLog;

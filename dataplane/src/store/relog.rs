@@ -46,9 +46,9 @@
 //! Source: the segment cleaner in Rosenblum and Ousterhout,
 //! "The Design and Implementation of a Log-Structured File System", SOSP '91.
 
-use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::ids::{GroupId, Seq};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::engine::Store;
 use super::group::Group;

@@ -8,9 +8,9 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::ids::{BlockKey, GroupId};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::checksum::crc32c;
+use xsan_formats::ids::{BlockKey, GroupId};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
 
 use super::engine::Store;
 use super::index::Place;

@@ -8,8 +8,8 @@
 use crate::hash::DeterministicMap;
 use std::collections::hash_map;
 
-use xsan_protocol::ids::{BlockKey, GroupId};
-use xsan_protocol::units::UNITS_PER_BLOCK;
+use xsan_formats::ids::{BlockKey, GroupId};
+use xsan_formats::units::UNITS_PER_BLOCK;
 
 const _: () = assert!(UNITS_PER_BLOCK <= u64::BITS as usize);
 
@@ -121,7 +121,7 @@ impl Reservations {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::{BlockIndex, Layer, Lineage, PoolId};
+    use xsan_formats::ids::{BlockIndex, Layer, Lineage, PoolId};
 
     use super::*;
 

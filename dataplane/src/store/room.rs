@@ -2,10 +2,10 @@
 //!
 //! `engine` asks before it queues a record. A primary asks through `view`, before it gives a write its seq.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::disk::checkpoint::GROUPS_MAX;
-use xsan_protocol::ids::{GroupId, Version};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::disk::checkpoint::GROUPS_MAX;
+use xsan_formats::ids::{GroupId, Version};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::change_log::ChangeLog;
 use super::cold::reservation_of_push;

@@ -9,9 +9,9 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::policy::Priority;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::policy::Priority;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::engine::Store;
 use super::operations::Operations;

@@ -1,8 +1,8 @@
 //! Status of a store: sizes, counters, and the location of a block.
 
-use xsan_protocol::disk::block_record::Packing;
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::disk::block_record::Packing;
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::engine::Store;
 use super::room::Reserve;

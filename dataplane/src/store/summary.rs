@@ -13,11 +13,11 @@
 //! - The store is damaged.
 //!
 //! Rejected: serving while the records load. Without all of them, the store knows neither its free units nor the slot
-//! of a block. The format is in `xsan_protocol::disk::summary`.
+//! of a block. The format is in `xsan_formats::disk::summary`.
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
-use xsan_protocol::disk::checkpoint::Checkpoint;
-use xsan_protocol::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE, SLOTS_PER_SHEET};
+use xsan_formats::disk::block_record::SLOT_SIZE;
+use xsan_formats::disk::checkpoint::Checkpoint;
+use xsan_formats::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE, SLOTS_PER_SHEET};
 
 use super::change_log::ChangeLog;
 use super::layout::Layout;

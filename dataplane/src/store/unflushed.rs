@@ -5,7 +5,7 @@
 //!
 //! `operations` counts the writes and flushes, and `engine` starts the flushes that are due.
 
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 /// A write that is no append costs as much as this many further pages.
 const SEEK_PAGES: u64 = 4;

@@ -4,8 +4,8 @@
 //!
 //! Invariant: no record is written before both superblocks have its format on stable media.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::disk::StoreFormat;
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::disk::StoreFormat;
 
 use super::{Record, Store};
 

@@ -2,7 +2,7 @@
 //!
 //! `replication::usage` asks. These queries see only applied entries and pushes.
 
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, StoreId};
+use xsan_formats::ids::{BlockKey, GroupId, Layer, StoreId};
 
 use super::Store;
 

@@ -1,11 +1,11 @@
 //! Answers the questions of `replication` about a store's content and room. Changes nothing.
 
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
-use xsan_protocol::map::bytes_for_moves;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
-use xsan_protocol::wire::replication::block_digest;
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
+use xsan_formats::map::bytes_for_moves;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::wire::replication::block_digest;
 
 use super::engine::Store;
 use super::index::{Block, Place};

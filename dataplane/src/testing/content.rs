@@ -2,7 +2,7 @@
 //!
 //! So a check finds a page at a wrong address, even from the same write, and a sector mixed from two writes.
 
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::history::Sector;
 

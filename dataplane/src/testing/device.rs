@@ -6,7 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::random::Random;
 use crate::disk::buffers::Buffer;

@@ -5,7 +5,7 @@
 //! No check changes the state or draws a random number, so a seed gives the same run with and without them.
 //! An injected bug switches them off. It is there to prove that the checks of the data itself can fail.
 
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::mutation::Mutation;
 
 use crate::replication::Driver;
 use crate::store::Store;

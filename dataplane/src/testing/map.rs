@@ -1,7 +1,7 @@
 //! A node entry of the cluster map, for tests that need a map.
 
-use xsan_protocol::ids::{BootId, Incarnation, NodeId};
-use xsan_protocol::map::{DataProcess, Node, Store};
+use xsan_formats::ids::{BootId, Incarnation, NodeId};
+use xsan_formats::map::{DataProcess, Node, Store};
 
 /// A voter on the loopback address with a running data process.
 pub fn node_of_map(id: NodeId, incarnation: Incarnation, stores: Vec<Store>) -> Node {

@@ -26,16 +26,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use xsan_common::rates::tenants::{Tenant, Tenants};
-use xsan_protocol::backoff::Backoff;
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardIndex, VolumeHandle, VolumeId};
-use xsan_protocol::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
-use xsan_protocol::map::{Access, ClusterMap, Durability, Node, Volume};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::WaitingRequest;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE};
+use xsan_formats::backoff::Backoff;
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::error::{Code, Retry};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Epoch, FencingToken, GroupId, NodeId, PoolId, ShardIndex, VolumeHandle, VolumeId};
+use xsan_formats::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
+use xsan_formats::map::{Access, ClusterMap, Durability, Node, Volume};
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::WaitingRequest;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE};
 
 use super::ledger::{Connection, DirtyVolumes, Ledger};
 use super::minimum::{Accounts, Minimums};

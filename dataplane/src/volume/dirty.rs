@@ -17,11 +17,11 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
-use xsan_protocol::limits::GROUPS_PER_POOL_MAX;
-use xsan_protocol::map::{ClusterMap, Group, Pool, Volume};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, MapVersion, NodeId};
+use xsan_formats::limits::GROUPS_PER_POOL_MAX;
+use xsan_formats::map::{ClusterMap, Group, Pool, Volume};
+use xsan_formats::mutation::Mutation;
 
 use super::writers::{Risk, Writer, Writers};
 

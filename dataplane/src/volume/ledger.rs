@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 
-use xsan_protocol::ids::{MapVersion, NodeId, VolumeId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::ids::{MapVersion, NodeId, VolumeId};
+use xsan_formats::map::ClusterMap;
 
 use super::dirty::DirtyGroups;
 use super::writers::{Mark, Risk, Writer};

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use crate::hash::DeterministicMap;
 

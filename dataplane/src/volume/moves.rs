@@ -6,10 +6,10 @@ use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
-use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Lineage, PoolId};
-use xsan_protocol::map::{ClusterMap, Durability, Volume};
-use xsan_protocol::objects::is_internal;
+use xsan_formats::error::{Code, Retry};
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Lineage, PoolId};
+use xsan_formats::map::{ClusterMap, Durability, Volume};
+use xsan_formats::objects::is_internal;
 
 use super::client::{BACKOFF, Context, VolumeClient};
 use crate::replication::{GroupOperation, Urgency};
@@ -137,8 +137,8 @@ impl VolumeClient {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::{MapVersion, VolumeId};
-    use xsan_protocol::map::{Move, MoveStage, Pool};
+    use xsan_formats::ids::{MapVersion, VolumeId};
+    use xsan_formats::map::{Move, MoveStage, Pool};
 
     use super::*;
 

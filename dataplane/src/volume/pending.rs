@@ -9,9 +9,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Incarnation, NodeId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{GroupId, Incarnation, NodeId};
+use xsan_formats::map::ClusterMap;
 
 use crate::replication::{Reply, Served};
 
@@ -196,8 +196,8 @@ impl<D, A> Drop for PendingRequest<D, A> {
 mod tests {
     use std::task::Waker;
 
-    use xsan_protocol::ids::{BootId, Epoch, Lineage, MapVersion};
-    use xsan_protocol::map::{Group, Member, Store};
+    use xsan_formats::ids::{BootId, Epoch, Lineage, MapVersion};
+    use xsan_formats::map::{Group, Member, Store};
 
     use super::*;
     use crate::testing::node_of_map;

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use xsan_common::rates::tenants::{Tenant, Tenants};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Volume;
+use xsan_formats::objects::is_internal;
 
 use super::client::Transport;
 use super::request::{BlockOperation, BlockRequest};

@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use xsan_common::config;
-use xsan_protocol::ids::{MapVersion, VolumeId};
+use xsan_formats::ids::{MapVersion, VolumeId};
 
 use super::ledger::{Ledger, Line};
 use super::writers::{Risk, Writer};

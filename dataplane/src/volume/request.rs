@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use xsan_common::rates::tenants::Tenant;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{FencingToken, VolumeHandle, VolumeId};
-use xsan_protocol::limits::IO_TIMEOUT;
-use xsan_protocol::map::Limits;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{FencingToken, VolumeHandle, VolumeId};
+use xsan_formats::limits::IO_TIMEOUT;
+use xsan_formats::map::Limits;
 
 use super::ledger::Connection;
 use crate::disk::buffers::Buffer;

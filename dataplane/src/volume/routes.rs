@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{Epoch, GroupId, Incarnation, NodeId, ShardIndex};
-use xsan_protocol::map::{ClusterMap, Member};
+use xsan_formats::ids::{Epoch, GroupId, Incarnation, NodeId, ShardIndex};
+use xsan_formats::map::{ClusterMap, Member};
 
 use crate::group_map::GroupMap;
 

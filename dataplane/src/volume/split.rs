@@ -5,9 +5,9 @@
 //! All pages between them are written whole, without a copy.
 //! The whole units of a large write are one part, because stores write them straight to their place.
 
-use xsan_protocol::ids::{BlockIndex, BlockKey, FencingToken, Lineage};
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::ids::{BlockIndex, BlockKey, FencingToken, Lineage};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;

@@ -6,9 +6,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
-use xsan_protocol::proto::WaitingRequest;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{GroupId, NodeId, VolumeId};
+use xsan_formats::proto::WaitingRequest;
 
 /// Younger requests are not reported.
 const REPORTED_AFTER_NS: u64 = 300_000_000;

@@ -2,13 +2,13 @@
 //!
 //! Pure functions. Values received from the network are checked here before they are used as ranges.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId, VolumeHandle};
-use xsan_protocol::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
-use xsan_protocol::map::Durability;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
-use xsan_protocol::wire::header::{Header, Opcode, flags};
-use xsan_protocol::wire::replication::PlaceMeta;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId, VolumeHandle};
+use xsan_formats::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
+use xsan_formats::map::Durability;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
+use xsan_formats::wire::header::{Header, Opcode, flags};
+use xsan_formats::wire::replication::PlaceMeta;
 
 use super::pending::Answer;
 use crate::disk::buffers::{Buffer, BufferPool};

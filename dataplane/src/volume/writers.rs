@@ -15,8 +15,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
 use xsan_common::host::process::{Program, parent_of, run_of};
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::ids::NodeId;
+use xsan_formats::map::ClusterMap;
 
 use super::request::Peer;
 

@@ -17,9 +17,9 @@ use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::volume::request::{
     BlockOperation, BlockReply, BlockRequest, Export, Opener, Present, Refusal, Segment, Volumes,
 };
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Limits;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Limits;
 
 /// Size of one allocation.
 const UNIT: u64 = 64 * 1024;

@@ -13,7 +13,7 @@ use xsan_dataplane::disk::buffers::BufferPool;
 use xsan_dataplane::disk::driver::Driver;
 use xsan_dataplane::disk::runtime::{Runtime, spawn};
 use xsan_dataplane::gateway::nbd::{Counters, Gateway, Options, Spread};
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use crate::memory::{MemoryVolumes, Shared};
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use xsan_dataplane::gateway::nbd::Options;
 use xsan_dataplane::gateway::nbd::wire::{Request, command};
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use crate::raw::{Raw, pattern};
 use crate::server::{Server, eventually};

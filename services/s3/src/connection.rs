@@ -17,7 +17,8 @@ use tokio::time::{Sleep, sleep, timeout};
 use xsan_common::net::sockets::unacknowledged_bytes;
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::error::Code;
-use xsan_trust::{Guard, Stream, Watch, listen};
+use xsan_rpc::{Stream, listen};
+use xsan_trust::{Guard, Watch};
 
 use crate::Options;
 use crate::dispatch::Dispatcher;

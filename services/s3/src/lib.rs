@@ -36,8 +36,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use xsan_meta_gateway::Gateway;
+use xsan_rpc::https::Certificate;
 use xsan_trust::Guard;
-use xsan_trust::https::Certificate;
 
 use dispatch::Dispatcher;
 
@@ -54,11 +54,7 @@ pub struct Options {
 }
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
-pub async fn serve(
-    listener: xsan_trust::listen::Listeners,
-    gateway: Gateway,
-    options: Options,
-) -> Infallible {
+pub async fn serve(listener: xsan_rpc::listen::Listeners, gateway: Gateway, options: Options) -> Infallible {
     let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
     connection::accept(listener, dispatcher, options).await
 }

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use xsan_dataplane::io::{Device, DiskAction};
 use xsan_dataplane::store::{Options, Store, StoreEvent, StoreView};
 use xsan_dataplane::testing::{History, Span, value_of};
-use xsan_protocol::cold::Stub;
-use xsan_protocol::ids::{BlockKey, GroupId, NodeId, Version, VolumeHandle};
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::cold::Stub;
+use xsan_formats::ids::{BlockKey, GroupId, NodeId, Version, VolumeHandle};
+use xsan_formats::map::ClusterMap;
+use xsan_formats::units::{PAGE_SIZE, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 
 use crate::host::Host;
 

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_dataplane::net::frame::{Frame, Meta};
 use xsan_dataplane::store::{Store, StoreView};
-use xsan_protocol::cold::{FragmentGroup, Keeper};
-use xsan_protocol::ids::{GroupId, Version};
-use xsan_protocol::map::{ClusterMap, Group};
-use xsan_protocol::units::PageRange;
+use xsan_formats::cold::{FragmentGroup, Keeper};
+use xsan_formats::ids::{GroupId, Version};
+use xsan_formats::map::{ClusterMap, Group};
+use xsan_formats::units::PageRange;
 
 use crate::check::holdings::Name;
 use crate::links::host_of;

@@ -18,10 +18,10 @@ use xsan_control_core::state::command::{
 };
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, StoreId};
-use xsan_protocol::map::{Durability, Member};
-use xsan_protocol::proto::{self, PortKind};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Incarnation, MapVersion, NodeId, StoreId};
+use xsan_formats::map::{Durability, Member};
+use xsan_formats::proto::{self, PortKind};
 
 use crate::links::{Links, host_of};
 use crate::plan::{MS, SECOND, US};
@@ -413,7 +413,7 @@ impl World {
         }
     }
 
-    pub fn on_map_sent(&mut self, host: usize, generation: u64, map: Arc<xsan_protocol::map::ClusterMap>) {
+    pub fn on_map_sent(&mut self, host: usize, generation: u64, map: Arc<xsan_formats::map::ClusterMap>) {
         if self.process_of(host, generation).is_some() {
             self.input(host, Input::Map(map));
         }

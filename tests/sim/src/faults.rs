@@ -17,8 +17,8 @@ mod returns;
 mod snapshots;
 
 use xsan_dataplane::testing::SimDevice;
-use xsan_protocol::ids::{NodeId, Seq};
-use xsan_protocol::map::Group;
+use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::map::Group;
 
 use crate::plan::{MS, OUT_MIN, SECOND, US};
 use crate::world::{Event, World};

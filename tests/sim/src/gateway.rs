@@ -10,9 +10,9 @@ use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::dirty::{Cover, DirtyGroups, knows_pools, sole_writer_since};
 use xsan_dataplane::volume::pending::Answer;
-use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{BlockKey, FencingToken, GroupId, MapVersion, VolumeHandle};
-use xsan_protocol::map::{Pool, Volume, min_replicas};
+use xsan_formats::error::{Code, Retry};
+use xsan_formats::ids::{BlockKey, FencingToken, GroupId, MapVersion, VolumeHandle};
+use xsan_formats::map::{Pool, Volume, min_replicas};
 
 use crate::moves;
 use crate::plan::{MS, SECOND};

@@ -11,9 +11,9 @@ use xsan_dataplane::io::{Device, DeviceRole, DiskAction};
 use xsan_dataplane::replication::{Driver, Replication};
 use xsan_dataplane::store::{FormatParameters, Options, Recovered, Store, StoreMemory, change_superblock};
 use xsan_dataplane::testing::{Random, SimDevice};
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
-use xsan_protocol::map::{self, DamagedStore, DataProcess};
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
+use xsan_formats::map::{self, DamagedStore, DataProcess};
 
 use crate::check::holdings::Holdings;
 use crate::links::Links;

@@ -8,8 +8,8 @@ use xsan_control_core::links::prober::{Outcome, Prober, Target};
 use xsan_control_core::links::{Plane, Report};
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_AGE_MAX, PROBE_TICK, PROBE_WAIT};
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::{LinkFault, PortKind};
+use xsan_formats::ids::NodeId;
+use xsan_formats::proto::{LinkFault, PortKind};
 
 use crate::control::timing;
 use crate::world::{Event, World};

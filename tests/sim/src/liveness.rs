@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::proto::PortKind;
+use xsan_formats::proto::PortKind;
 
 use crate::network::SILENCE_MAX;
 use crate::plan::lasting::{Excused, Lasting, Packets, Way};

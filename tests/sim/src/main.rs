@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::mutation::Mutation;
 use xsan_sim::{
     COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
     Violation,

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::replication::is_content;
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::proto::PortKind;
-use xsan_protocol::wire::header::HEADER_SIZE;
+use xsan_formats::ids::GroupId;
+use xsan_formats::proto::PortKind;
+use xsan_formats::wire::header::HEADER_SIZE;
 
 use crate::plan::{MS, SECOND, US};
 use crate::process::Input;

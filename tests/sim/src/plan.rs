@@ -8,10 +8,10 @@ pub mod lasting;
 
 use xsan_control_core::timing::DOWN_OUT_MIN;
 use xsan_dataplane::testing::Random;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::MapVersion;
-use xsan_protocol::map::Durability;
-use xsan_protocol::policy::Compression;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::MapVersion;
+use xsan_formats::map::Durability;
+use xsan_formats::policy::Compression;
 
 pub const US: u64 = 1_000;
 pub const MS: u64 = 1_000_000;

@@ -18,10 +18,10 @@ use xsan_dataplane::testing::InvariantChecks;
 use xsan_dataplane::volume::dirty::DirtyGroups;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_dataplane::volume::{MovedBlocks, wire};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex};
-use xsan_protocol::map::{ClusterMap, Durability, Pool};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex};
+use xsan_formats::map::{ClusterMap, Durability, Pool};
+use xsan_formats::wire::header::Opcode;
 
 use crate::links::host_of;
 use crate::network::{ConnectionId, DIAL_WAIT_FIRST};

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_dataplane::replication::{ScrubFindings, ScrubOrder};
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::ClusterMap;
 
 use crate::check::{StoreContent, stripes};
 use crate::plan::SECOND;

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_control_core::state::command::GroupChange;
 use xsan_dataplane::store::StoreSpace;
-use xsan_protocol::ids::{GroupId, Incarnation, NodeId};
-use xsan_protocol::map::Member;
-use xsan_protocol::proto::{self, PortKind};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{GroupId, Incarnation, NodeId};
+use xsan_formats::map::Member;
+use xsan_formats::proto::{self, PortKind};
+use xsan_formats::units::PageRange;
 
 use crate::plan::SECOND;
 use crate::world::{Event, World};

@@ -10,9 +10,9 @@ use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::PageData;
 use xsan_dataplane::volume::Route;
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage, VolumeHandle, VolumeId};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE};
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{BlockIndex, BlockKey, Layer, Lineage, VolumeHandle, VolumeId};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE};
 
 use crate::check::{Access, CLONE, SectorRange, fill};
 use crate::plan::{MS, Plan, SECOND, US};

@@ -14,8 +14,8 @@ use xsan_control_core::state::command::Command;
 use xsan_dataplane::net::frame::Frame;
 use xsan_dataplane::store::StoreStatus;
 use xsan_dataplane::testing::Random;
-use xsan_protocol::ids::{BlockIndex, BlockKey, BootId, GroupId, Incarnation, MapVersion, Seq};
-use xsan_protocol::map::{ClusterMap, Group};
+use xsan_formats::ids::{BlockIndex, BlockKey, BootId, GroupId, Incarnation, MapVersion, Seq};
+use xsan_formats::map::{ClusterMap, Group};
 
 use crate::Summary;
 use crate::check::Ledger;

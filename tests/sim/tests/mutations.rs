@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::mutation::Mutation;
 use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, PATH_SEEDS, Plan, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.

@@ -17,7 +17,7 @@ use xsan_protocol::proto::{
     GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest, PerfStatsReply,
     PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
 };
-use xsan_trust::Dialer;
+use xsan_rpc::Dialer;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use xsan_trust::{Credentials, Dialer, Directory};
+use xsan_rpc::{Credentials, Dialer};
+use xsan_trust::Directory;
 
 use crate::cluster::node::{Security, program};
 use crate::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};

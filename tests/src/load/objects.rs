@@ -18,7 +18,7 @@ use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::put_object_request::Body;
 use xsan_protocol::proto::{GetObjectRequest, ObjectInfo, PutEnd, PutHead, PutObjectRequest};
-use xsan_trust::Dialer;
+use xsan_rpc::Dialer;
 
 use super::history::{History, PageOperation};
 use crate::cluster::{Cluster, SETTLE_DEADLINE};

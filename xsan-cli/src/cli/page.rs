@@ -7,7 +7,7 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
-use xsan_trust::{certificates, ticket, write_private};
+use xsan_trust::{certificates, write_private};
 
 use super::values::interval;
 use crate::failure::Failure;
@@ -42,7 +42,7 @@ pub async fn run(client: &ControlClient, options: PageOptions, as_json: bool) ->
         });
     }
     let end = SystemTime::now().checked_add(options.expires).unwrap_or_else(SystemTime::now);
-    let ticket = ticket::issue(&client.dialer().await, end);
+    let ticket = client.dialer().await.ticket(end);
     let expires = ticket.as_ref().map(|ticket| ticket.expires_unix_ms);
     let wanted = now_unix_ms().saturating_add(options.expires.as_millis() as u64);
     if let Some(end) = expires.filter(|end| end + 60_000 < wanted) {

@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
 use xsan_client::{ControlClient, relay};
 use xsan_common::host::{accounts, random};
-use xsan_trust::Dialer;
+use xsan_rpc::Dialer;
 
 use crate::error::TransferError;
 

@@ -1,5 +1,5 @@
 use rustls::{ClientConnection, Connection, ServerConnection};
-use xsan_protocol::proto::{Authority, Stage, User, UserCertificate};
+use xsan_formats::proto::{Authority, Stage, User, UserCertificate};
 
 use super::*;
 use crate::{Credentials, Dialer, Proof};

@@ -1,7 +1,7 @@
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 
-use xsan_protocol::proto::{NodeKey, Stage};
+use xsan_formats::proto::{NodeKey, Stage};
 
 use super::*;
 

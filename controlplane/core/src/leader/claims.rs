@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_formats::ids::{NodeId, VolumeId};
 
 use super::moves::is_known;
 use crate::lease::{Health, LeaseTable};

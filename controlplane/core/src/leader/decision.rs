@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{Incarnation, NodeId};
-use xsan_protocol::proto;
+use xsan_formats::ids::{Incarnation, NodeId};
+use xsan_formats::proto;
 
 use super::CHANGES_MAX;
 use super::claims::Claims;

@@ -12,8 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::MapVersion;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::MapVersion;
+use xsan_formats::mutation::Mutation;
 
 use super::moves::is_known;
 use crate::lease::LeaseTable;
@@ -71,7 +71,7 @@ fn is_complete(now: BootTime, state: &ClusterState, leases: &LeaseTable, since: 
 mod tests {
     use std::time::Duration;
 
-    use xsan_protocol::ids::VolumeId;
+    use xsan_formats::ids::VolumeId;
 
     use super::*;
     use crate::sample;

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::ids::{Lineage, NodeId, PoolId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{Member, Pool, Volume};
-use xsan_protocol::proto::command::{ChangeGroupCount, MoveToSuccessors, OnLiveNodes};
+use xsan_formats::ids::{Lineage, NodeId, PoolId};
+use xsan_formats::limits::GROUPS_PER_POOL;
+use xsan_formats::map::{Member, Pool, Volume};
+use xsan_formats::proto::command::{ChangeGroupCount, MoveToSuccessors, OnLiveNodes};
 
 use super::moves::has_room;
 use crate::placement::usage::Usage;

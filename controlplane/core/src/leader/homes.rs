@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::ids::Lineage;
-use xsan_protocol::map::Pool;
+use xsan_formats::ids::Lineage;
+use xsan_formats::map::Pool;
 
 use super::moves::has_room;
 use crate::placement::usage::Usage;

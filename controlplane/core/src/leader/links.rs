@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use crate::links::Link;
 use crate::links::contacts::Contacts;

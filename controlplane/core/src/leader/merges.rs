@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
-use xsan_protocol::map::{Merge, Volume};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::{Lineage, MapVersion, NodeId};
+use xsan_formats::map::{Merge, Volume};
+use xsan_formats::mutation::Mutation;
 
 use crate::state::ClusterState;
 use crate::state::command::{Command, DropLayer};

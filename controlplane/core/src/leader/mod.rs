@@ -23,8 +23,8 @@ mod upkeep;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
-use xsan_protocol::proto;
+use xsan_formats::ids::{Incarnation, MapVersion, NodeId};
+use xsan_formats::proto;
 
 use crate::lease::{Beat, Grant, Health, LeaseTable};
 use crate::links::contacts::Contacts;

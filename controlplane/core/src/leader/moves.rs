@@ -4,11 +4,11 @@
 //! - Copying ends once the present primary of each group has found no block that still has to move.
 //! - Turning ends in the same way, once they have removed all remains.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Lineage, MapVersion, NodeId};
-use xsan_protocol::map::{MoveStage, Pool, bytes_for_moves};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::policy::Media;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Lineage, MapVersion, NodeId};
+use xsan_formats::map::{MoveStage, Pool, bytes_for_moves};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::policy::Media;
 
 use super::merges::is_searched;
 use crate::lease::{Health, LeaseTable};

@@ -1,6 +1,6 @@
 //! Decides when the paths of NVMe hosts end, and when their successors may serve (see `state::nvme`).
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;

@@ -6,8 +6,8 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::proto::{MetaProcess, ObjectStore};
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::proto::{MetaProcess, ObjectStore};
 
 use crate::lease::{Health, LeaseTable};
 use crate::links::Plane;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Lineage, MapVersion, NodeId, PoolId, VolumeId};
-use xsan_protocol::map::Volumes;
-use xsan_protocol::proto::TaskEnding;
-use xsan_protocol::proto::command::{EndErasure, EndTask, RemovePool, RestoreMinimum};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_formats::map::Volumes;
+use xsan_formats::proto::TaskEnding;
+use xsan_formats::proto::command::{EndErasure, EndTask, RemovePool, RestoreMinimum};
 
 use super::merges::is_searched;
 use crate::state::ClusterState;

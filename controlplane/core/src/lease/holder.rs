@@ -9,10 +9,10 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, StoreId};
-use xsan_protocol::map::{DamagedStore, DataProcess};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto;
+use xsan_formats::ids::{Incarnation, MapVersion, NodeId, StoreId};
+use xsan_formats::map::{DamagedStore, DataProcess};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::proto;
 
 use super::{Beat, Grant};
 use crate::time::BootTime;

@@ -15,9 +15,9 @@ pub mod holder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, MapVersion, NodeId};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Incarnation, MapVersion, NodeId};
+use xsan_formats::mutation::Mutation;
 
 use crate::state::ClusterState;
 use crate::time::BootTime;

@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, NodeId};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Incarnation, NodeId};
+use xsan_formats::mutation::Mutation;
 
 use super::{Link, Plane, Report};
 use crate::lease::Beat;

@@ -15,9 +15,9 @@ pub mod prober;
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::LinkReport;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::ids::NodeId;
+use xsan_formats::proto::LinkReport;
 
 use crate::state::ClusterState;
 

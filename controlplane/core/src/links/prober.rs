@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::Node;
-use xsan_protocol::proto::{LinkFault, PortKind};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::Node;
+use xsan_formats::proto::{LinkFault, PortKind};
 
 use super::{Plane, Report};
 use crate::state::ClusterState;

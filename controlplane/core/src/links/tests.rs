@@ -1,8 +1,8 @@
 use std::time::Duration;
 
-use xsan_protocol::ids::{GroupId, MapVersion};
-use xsan_protocol::map::{Group, Member};
-use xsan_protocol::proto::{LinkFault, PortKind};
+use xsan_formats::ids::{GroupId, MapVersion};
+use xsan_formats::map::{Group, Member};
+use xsan_formats::proto::{LinkFault, PortKind};
 
 use super::contacts::{Contacts, Role, Standing};
 use super::prober::{Outcome, Prober, Target};

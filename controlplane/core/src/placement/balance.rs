@@ -2,9 +2,9 @@
 //!
 //! Run by `planner` when no other change is due.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::map::{Group, Member, Pool};
-use xsan_protocol::placement::Replica;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::map::{Group, Member, Pool};
+use xsan_formats::placement::Replica;
 
 use super::{MemberState, Memory, View};
 use crate::lease::Health;

@@ -25,10 +25,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{Group, Member, Pool};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::{Group, Member, Pool};
+use xsan_formats::mutation::Mutation;
 
 use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View, reach};
 use crate::links::Plane;

@@ -12,7 +12,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use super::reach::Reach;
 use crate::links::Plane;

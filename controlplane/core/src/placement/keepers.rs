@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::cold::Keeper;
-use xsan_protocol::ids::GroupId;
+use xsan_formats::cold::Keeper;
+use xsan_formats::ids::GroupId;
 
 use super::space::KeeperPlan;
 use super::{Proposal, ProposedChange, View};

@@ -12,8 +12,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::map::{Group, Member};
+use xsan_formats::ids::GroupId;
+use xsan_formats::map::{Group, Member};
 
 use super::decide::sources;
 use super::{MemberState, PrimaryCounts, View};

@@ -5,7 +5,7 @@
 //! - `decide` makes changes that are due now, such as replacing a dead member.
 //! - `maintenance` makes changes that an operator asked for.
 //! - `balance` moves primaries and replicas while all groups are healthy.
-//! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_protocol::placement` does.
+//! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_formats::placement` does.
 //! - `keepers` replaces the stores that hold the fragments of cold data, as `space` has planned.
 //! - `reach` and `isolate` work around broken links.
 //! - `slow` decides which nodes are far slower than their peers.
@@ -35,8 +35,8 @@ pub use view::{MemberState, NodeView, PrimaryCounts, View};
 
 use std::collections::{BTreeMap, HashMap};
 
-use xsan_protocol::ids::{Epoch, GroupId, MapVersion, NodeId};
-use xsan_protocol::placement::Replica;
+use xsan_formats::ids::{Epoch, GroupId, MapVersion, NodeId};
+use xsan_formats::placement::Replica;
 
 use crate::time::BootTime;
 use crate::timing::SHORT_FOR;

@@ -8,10 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId};
-use xsan_protocol::map::{Member, Pool};
-use xsan_protocol::placement::{Candidate, place_what_fits};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, MapVersion, NodeId};
+use xsan_formats::map::{Member, Pool};
+use xsan_formats::placement::{Candidate, place_what_fits};
 
 use super::balance::balance;
 use super::decide::decide;
@@ -102,7 +102,7 @@ impl Planner {
             return Vec::new();
         }
         let demotes = state.settings().demote_slow_nodes;
-        let view = |node: &xsan_protocol::map::Node| {
+        let view = |node: &xsan_formats::map::Node| {
             let registered = node.data.as_ref().map(|data| data.incarnation);
             let confirmed = registered.map(|incarnation| leases.confirmed(node.id, incarnation));
             let health = leases.replica_health(now, node.id, state);

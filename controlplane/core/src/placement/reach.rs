@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{GroupId, NodeId, PoolId};
-use xsan_protocol::map::{Group, Member, Pool};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::{GroupId, NodeId, PoolId};
+use xsan_formats::map::{Group, Member, Pool};
+use xsan_formats::mutation::Mutation;
 
 use super::{MemberState, PrimaryCounts, View};
 use crate::links::{Link, Plane};

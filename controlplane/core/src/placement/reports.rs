@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{GroupId, Incarnation, Lineage, MapVersion, NodeId, StoreId};
-use xsan_protocol::proto;
+use xsan_formats::ids::{GroupId, Incarnation, Lineage, MapVersion, NodeId, StoreId};
+use xsan_formats::proto;
 
 use super::usage::{StoreSpace, Usage};
 

@@ -39,7 +39,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use crate::time::BootTime;
 use crate::timing::{SLOW_HOLD, SLOW_REPORT_AGE_MAX};

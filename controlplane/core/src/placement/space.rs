@@ -50,9 +50,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{self, ClusterMap, Pool};
-use xsan_protocol::placement::Replica;
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::{self, ClusterMap, Pool};
+use xsan_formats::placement::Replica;
 
 use super::usage::Usage;
 use super::{NodeView, Targets};

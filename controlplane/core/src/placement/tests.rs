@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, Incarnation, MapVersion, PoolId, StoreId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{DamagedStore, DataProcess, Durability, Group, Member};
-use xsan_protocol::placement::place_what_fits;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, Incarnation, MapVersion, PoolId, StoreId};
+use xsan_formats::limits::GROUPS_PER_POOL;
+use xsan_formats::map::{DamagedStore, DataProcess, Durability, Group, Member};
+use xsan_formats::placement::place_what_fits;
 
 use super::balance::balance;
 use super::decide::decide;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{GroupId, NodeId, StoreId};
+use xsan_formats::ids::{GroupId, NodeId, StoreId};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {

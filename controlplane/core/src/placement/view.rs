@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId};
-use xsan_protocol::map::{Group, Member};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, MapVersion, NodeId, StoreId};
+use xsan_formats::map::{Group, Member};
+use xsan_formats::mutation::Mutation;
 
 use super::Targets;
 use super::reach::Reach;

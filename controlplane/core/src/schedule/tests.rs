@@ -1,6 +1,6 @@
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::objects::volume_label;
-use xsan_protocol::proto::{PolicyChange, SnapshotRules};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::objects::volume_label;
+use xsan_formats::proto::{PolicyChange, SnapshotRules};
 
 use super::*;
 use crate::sample;

@@ -17,10 +17,10 @@ mod claims;
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
-use xsan_protocol::limits::NAME_BYTES_MAX;
-use xsan_protocol::map::{Access, Volume};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
+use xsan_formats::limits::NAME_BYTES_MAX;
+use xsan_formats::map::{Access, Volume};
 
 use super::command::{Attach, CommandError, Detach, EndOpen, Fence, Open, Reply, SetAccess, TakeOver};
 use super::error::StateError;

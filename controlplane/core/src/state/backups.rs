@@ -3,9 +3,9 @@
 //! A worker that has lost its appointment may still run beside its successor. A repository allows that, as it allows
 //! two commands at once.
 
-use xsan_protocol::limits::BACKUP_SCHEDULES_MAX;
-use xsan_protocol::proto::backup_command::Step;
-use xsan_protocol::proto::{BackupCommand, BackupPlan, BackupResult, BackupSchedule, Worker};
+use xsan_formats::limits::BACKUP_SCHEDULES_MAX;
+use xsan_formats::proto::backup_command::Step;
+use xsan_formats::proto::{BackupCommand, BackupPlan, BackupResult, BackupSchedule, Worker};
 
 use super::command::{CommandError, Reply};
 use super::error::StateError;
@@ -159,7 +159,7 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::proto::{MetaProcess, SetBackupScheduleRequest};
+    use xsan_formats::proto::{MetaProcess, SetBackupScheduleRequest};
 
     use super::*;
     use crate::sample;

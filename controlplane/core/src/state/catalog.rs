@@ -7,13 +7,11 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::limits::{
-    ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX, WEBHOOKS_MAX,
-};
-use xsan_protocol::map::Volume;
-use xsan_protocol::objects::{GATEWAY_OWNER, bucket_name_problem, is_internal};
-use xsan_protocol::proto::{
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::limits::{ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX, WEBHOOKS_MAX};
+use xsan_formats::map::Volume;
+use xsan_formats::objects::{GATEWAY_OWNER, bucket_name_problem, is_internal};
+use xsan_formats::proto::{
     self, AccessKey, Bucket, Catalog, FenceGatewayRequest, MetaProcess, ObjectStore, RemoveBucketRequest,
     StoreKind, Webhook,
 };

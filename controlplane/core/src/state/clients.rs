@@ -14,10 +14,10 @@
 
 mod table;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::VolumeClient;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::map::Volume;
+use xsan_formats::proto::VolumeClient;
 
 use super::attach::check_owner;
 use super::command::{ClientOfVolume, CommandError, Reply};

@@ -7,11 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::cold::{COLD_AFTER_MS, ErasureCode};
-use xsan_protocol::ids::{Lineage, VolumeId};
-use xsan_protocol::map::Volume;
-use xsan_protocol::policy::{Media, Policy};
-use xsan_protocol::proto::{self, PolicyChange};
+use xsan_formats::cold::{COLD_AFTER_MS, ErasureCode};
+use xsan_formats::ids::{Lineage, VolumeId};
+use xsan_formats::map::Volume;
+use xsan_formats::policy::{Media, Policy};
+use xsan_formats::proto::{self, PolicyChange};
 
 use super::error::StateError;
 use super::policy::DEFAULT;

@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use prost::Message;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use xsan_protocol::cold::Keeper;
-pub use xsan_protocol::command::{Command, CommandError};
-use xsan_protocol::command::{deserialize_hex, serialize_hex};
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, NodeId, VolumeId};
-use xsan_protocol::limits::{GROUPS_PER_POOL, is_group_count};
-use xsan_protocol::map::{Access, Durability, Group, Member, Volume};
-use xsan_protocol::policy::Policy;
-use xsan_protocol::proto;
-pub use xsan_protocol::proto::command::*;
+use xsan_formats::cold::Keeper;
+pub use xsan_formats::command::{Command, CommandError};
+use xsan_formats::command::{deserialize_hex, serialize_hex};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Epoch, GroupId, NodeId, VolumeId};
+use xsan_formats::limits::{GROUPS_PER_POOL, is_group_count};
+use xsan_formats::map::{Access, Durability, Group, Member, Volume};
+use xsan_formats::policy::Policy;
+use xsan_formats::proto;
+pub use xsan_formats::proto::command::*;
 
 use super::error::Refusal;
 use super::locks::Lock;

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::NodeId;
+use xsan_formats::proto;
 
 use super::command::Reply;
 use super::error::StateError;

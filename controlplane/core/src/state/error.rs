@@ -3,20 +3,20 @@
 //! A `StateError` becomes a `Refusal` (number, object, sentence) when the reply is created.
 //! The `Refusal` crosses the wire and reaches the user.
 
-use xsan_protocol::cold::ErasureCode;
-use xsan_protocol::command::CommandError;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, NodeId, VolumeId};
-use xsan_protocol::limits::{
+use xsan_formats::cold::ErasureCode;
+use xsan_formats::command::CommandError;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, NodeId, VolumeId};
+use xsan_formats::limits::{
     CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
     SNAPSHOT_NAME_BYTES_MAX, TASKS_MAX, VOLUME_BYTES_MAX,
 };
-use xsan_protocol::objects::describe_volume;
-use xsan_protocol::placement::PlacementError;
-use xsan_protocol::policy::Media;
-use xsan_protocol::proto;
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::objects::describe_volume;
+use xsan_formats::placement::PlacementError;
+use xsan_formats::policy::Media;
+use xsan_formats::proto;
+use xsan_formats::units::SECTOR_SIZE;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {

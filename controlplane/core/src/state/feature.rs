@@ -2,7 +2,7 @@
 //!
 //! `api::upgrade` asks all nodes which level they can follow. This file knows only the state.
 
-use xsan_protocol::feature::FeatureLevel;
+use xsan_formats::feature::FeatureLevel;
 
 use super::command::{RaiseFeatureLevel, Reply};
 use super::error::StateError;

@@ -5,11 +5,11 @@
 //!
 //! Invariant: a rollback gives the store a new id, and its volumes new names. So no earlier client reaches either.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::SNAPSHOT_NAME_BYTES_MAX;
-use xsan_protocol::map::Volume;
-use xsan_protocol::objects::file_system_of;
-use xsan_protocol::proto::{ObjectStore, ResignRequest, StoreKind};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::SNAPSHOT_NAME_BYTES_MAX;
+use xsan_formats::map::Volume;
+use xsan_formats::objects::file_system_of;
+use xsan_formats::proto::{ObjectStore, ResignRequest, StoreKind};
 
 use super::command::{CloneSnapshot, KnownFileSnapshot, NewFileSnapshot, NewSnapshots, Reply};
 use super::error::StateError;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto::FormerKey;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::proto::FormerKey;
 
 use super::roster::Edit;
 use super::{ClusterState, Touched};

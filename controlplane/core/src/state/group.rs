@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, Incarnation, NodeId};
-use xsan_protocol::limits::REPLICAS_MAX;
-use xsan_protocol::map::{Group, Member};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, Incarnation, NodeId};
+use xsan_formats::limits::REPLICAS_MAX;
+use xsan_formats::map::{Group, Member};
+use xsan_formats::mutation::Mutation;
 
 use super::command::{DataFlushed, GroupChange, ReconfigureGroups, Reply};
 use super::error::StateError;

@@ -6,12 +6,12 @@
 //!
 //! Invariant: of the common pools with the same rules, only the newest gets new volumes and moves.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Lineage, PoolId};
-use xsan_protocol::limits::{GROUPS_PER_POOL, GROUPS_PER_POOL_MAX, GROWN_GROUPS_MAX, is_group_count};
-use xsan_protocol::map::Pool;
-use xsan_protocol::placement::largest_share_ppm;
-use xsan_protocol::proto::command::{ChangeGroupCount, MoveToSuccessors};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Lineage, PoolId};
+use xsan_formats::limits::{GROUPS_PER_POOL, GROUPS_PER_POOL_MAX, GROWN_GROUPS_MAX, is_group_count};
+use xsan_formats::map::Pool;
+use xsan_formats::placement::largest_share_ppm;
+use xsan_formats::proto::command::{ChangeGroupCount, MoveToSuccessors};
 
 use super::command::{CommandError, Reply};
 use super::error::StateError;

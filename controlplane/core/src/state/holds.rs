@@ -1,7 +1,7 @@
 //! Holds: a running guest keeps its disks, whether it is connected or not. They begin at feature level `HOLDS`.
 //!
 //! QEMU connects again only for its next request, so attachments do not show that a volume is in use.
-//! The node on the guest's host takes and ends its holds (`xsan_controlplane::guests`).
+//! The node on the guest's host takes and ends its holds (`xsan_control_guests`).
 //!
 //! A hold is lost through a takeover, when its guest has migrated outside libvirt, or when its host is dead and another client needs the volume (see `locks`).
 //! Its record then stays until the run ends: the memory of that run no longer fits the disk.
@@ -10,9 +10,9 @@
 
 mod table;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::{self, Hold, HoldMode};
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::map::Volume;
+use xsan_formats::proto::{self, Hold, HoldMode};
 
 use super::command::{ClaimHolds, EndHold, Reply, TakeHold};
 use super::error::StateError;

@@ -20,12 +20,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
-use xsan_protocol::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
-use xsan_protocol::map::{Access, Pool, Volume};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::placement::{Candidate, Placement, place_at_home};
-use xsan_protocol::policy::{Locality, Policy};
+use xsan_formats::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
+use xsan_formats::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
+use xsan_formats::map::{Access, Pool, Volume};
+use xsan_formats::objects::is_internal;
+use xsan_formats::placement::{Candidate, Placement, place_at_home};
+use xsan_formats::policy::{Locality, Policy};
 
 use super::command::{MoveHome, Reply};
 use super::error::StateError;

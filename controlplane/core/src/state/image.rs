@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
-use xsan_protocol::map::{Group, MapError, Move, Node, Pool, Volume, layer_message};
-use xsan_protocol::policy::Policy;
-use xsan_protocol::proto;
-use xsan_protocol::proto::LimitsChange;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_formats::map::{Group, MapError, Move, Node, Pool, Volume, layer_message};
+use xsan_formats::policy::Policy;
+use xsan_formats::proto;
+use xsan_formats::proto::LimitsChange;
 
 use super::attach::Claims;
 use super::command::{NewSnapshots, SettingsChange, milliseconds};
@@ -211,7 +211,7 @@ impl ClusterState {
         } else if self.check_mirror_references().is_err() {
             return Err(ImageError::Field { field: "mirrors" });
         }
-        let map = xsan_protocol::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
+        let map = xsan_formats::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =
             |volume: &Volume| map.volume_named(&volume.name).is_some_and(|named| named.id == volume.id);
         if map == self.map && map.volumes.values().all(is_named) {

@@ -13,11 +13,11 @@ mod first;
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::cold::{ErasureCode, Keeper};
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{Group, Pool, Store};
-use xsan_protocol::placement::Domain;
-use xsan_protocol::policy::Spread;
+use xsan_formats::cold::{ErasureCode, Keeper};
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::{Group, Pool, Store};
+use xsan_formats::placement::Domain;
+use xsan_formats::policy::Spread;
 
 use super::command::{ChangeKeepers, KeeperChange, Reply};
 use super::error::StateError;

@@ -2,9 +2,9 @@
 //!
 //! A volume gets one from a name that was unknown at its creation, from the first release, or from a cancelled move.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::map::Volume;
-use xsan_protocol::policy::Policy;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::map::Volume;
+use xsan_formats::policy::Policy;
 
 use super::ClusterState;
 use super::homes::at_home;

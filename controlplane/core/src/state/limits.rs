@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::{Limits, Volume};
-use xsan_protocol::proto::LimitsChange;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::{Limits, Volume};
+use xsan_formats::proto::LimitsChange;
 
 use super::command::{CommandError, LimitVolume, Reply};
 use super::error::StateError;

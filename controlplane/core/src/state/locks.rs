@@ -17,8 +17,8 @@
 mod ranges;
 mod table;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::proto::LockAction;
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::proto::LockAction;
 
 use super::command::{CommandError, EndLockClaim, LockFile, Reply, SetPoolServer};
 use super::error::StateError;

@@ -15,12 +15,12 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, GroupId, Lineage, PoolId, VolumeId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{Member, Volume, add_lost_pages};
-use xsan_protocol::objects::{is_internal, volume_label};
-use xsan_protocol::proto::{LostPages, ObjectStore};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, GroupId, Lineage, PoolId, VolumeId};
+use xsan_formats::limits::GROUPS_PER_POOL;
+use xsan_formats::map::{Member, Volume, add_lost_pages};
+use xsan_formats::objects::{is_internal, volume_label};
+use xsan_formats::proto::{LostPages, ObjectStore};
 
 use super::command::{AcceptLoss, GroupChange, RecordDamage, Reply};
 use super::error::StateError;

@@ -7,9 +7,9 @@
 //! - A node leaves the map only when it is a member or keeper of no group and has no vote.
 //! - A node that is not lost leaves the map only when no volume is attached to it.
 
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{Group, Pool};
-use xsan_protocol::{placement, proto};
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::{Group, Pool};
+use xsan_formats::{placement, proto};
 
 use super::command::{CommandError, LeaveNode, RemoveNode, Reply, SetMaintenance, SetVoting};
 use super::error::StateError;
@@ -191,7 +191,7 @@ impl ClusterState {
         }
         let (private, name) = self.private_mut(id)?;
         let departure = private.departure;
-        let attached = |volume: &xsan_protocol::map::Volume| volume.attached_nodes.contains(&id);
+        let attached = |volume: &xsan_formats::map::Volume| volume.attached_nodes.contains(&id);
         let busy = |reason| Err(StateError::NodeBusy { name: name.clone(), reason });
         if departure == Departure::Stays {
             return Err(StateError::NodeStays { name });

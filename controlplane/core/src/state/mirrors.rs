@@ -27,13 +27,13 @@ mod transfers;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{MIRROR_KEEP_MAX, MIRRORS_MAX};
-use xsan_protocol::map::Volume;
-use xsan_protocol::mirrors::MIRROR_OWNER;
-use xsan_protocol::objects::describe_volume;
-use xsan_protocol::proto::mirror_command::{Create, Step};
-use xsan_protocol::proto::{Mirror, MirrorCommand, MirrorRole, MirrorSettings, MirrorSettingsChange};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::{MIRROR_KEEP_MAX, MIRRORS_MAX};
+use xsan_formats::map::Volume;
+use xsan_formats::mirrors::MIRROR_OWNER;
+use xsan_formats::objects::describe_volume;
+use xsan_formats::proto::mirror_command::{Create, Step};
+use xsan_formats::proto::{Mirror, MirrorCommand, MirrorRole, MirrorSettings, MirrorSettingsChange};
 
 use super::command::{CommandError, Reply};
 use super::error::StateError;

@@ -61,12 +61,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
-use xsan_protocol::limits::NAME_BYTES_MAX;
-use xsan_protocol::map::{ClusterMap, Node, Pool, change_where};
-use xsan_protocol::placement::Candidate;
-use xsan_protocol::proto::{
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_formats::limits::NAME_BYTES_MAX;
+use xsan_formats::map::{ClusterMap, Node, Pool, change_where};
+use xsan_formats::placement::Candidate;
+use xsan_formats::proto::{
     Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, Mirror, NvmeTable, Voting,
 };
 
@@ -358,7 +358,7 @@ impl ClusterState {
 
     /// Calls the handler of a command: the method with the name of its field in `raft.proto`.
     fn execute(&mut self, command: &Command, touched: &mut Touched) -> Result<Reply, StateError> {
-        xsan_protocol::dispatch_command!(self, command, touched)
+        xsan_formats::dispatch_command!(self, command, touched)
     }
 
     /// Copies the values that the data processes need into the map.

@@ -1,12 +1,12 @@
-//! Moves of volumes to other pools: see `xsan_protocol::map::Move`.
+//! Moves of volumes to other pools: see `xsan_formats::map::Move`.
 //!
 //! The leader decides when the next stage begins (`crate::leader::moves`).
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, Layer, Lineage, PoolId, VolumeId};
-use xsan_protocol::map::{Durability, Member, Move, MoveStage, Pool, Volume};
-use xsan_protocol::proto::command::CancelMove;
-use xsan_protocol::proto::{EarlierPolicy, TaskOutcome};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Layer, Lineage, PoolId, VolumeId};
+use xsan_formats::map::{Durability, Member, Move, MoveStage, Pool, Volume};
+use xsan_formats::proto::command::CancelMove;
+use xsan_formats::proto::{EarlierPolicy, TaskOutcome};
 
 use super::command::{AdvanceMove, CommandError, Reply};
 use super::error::StateError;

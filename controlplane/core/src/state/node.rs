@@ -1,9 +1,9 @@
 //! Commands about nodes and their data processes.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, StoreId};
-use xsan_protocol::limits::NODES_MAX;
-use xsan_protocol::map::{DamagedStore, DataProcess, Group, Member, Node, Store, Volume, change_where};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, StoreId};
+use xsan_formats::limits::NODES_MAX;
+use xsan_formats::map::{DamagedStore, DataProcess, Group, Member, Node, Store, Volume, change_where};
 
 use super::command::{
     AddNode, CommandError, DataStarted, NewNode, Reply, SetAddress, SetClientAddresses, StoreFailed,

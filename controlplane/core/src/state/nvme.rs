@@ -13,12 +13,12 @@ mod reservations;
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, NVME_HOSTS_MAX, VOLUME_EXPORTS_MAX};
-use xsan_protocol::map::{Access, Volume};
-use xsan_protocol::nvme::UUID_BYTES;
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::{DeleteNvmeHostRequest, HoldMode, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, NVME_HOSTS_MAX, VOLUME_EXPORTS_MAX};
+use xsan_formats::map::{Access, Volume};
+use xsan_formats::nvme::UUID_BYTES;
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::{DeleteNvmeHostRequest, HoldMode, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
 
 use super::attach::is_owned_by_other;
 use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, TakeOver, UnexportVolume};

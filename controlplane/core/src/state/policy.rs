@@ -11,16 +11,16 @@ mod table;
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::cold::ErasureCode;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{
+use xsan_formats::cold::ErasureCode;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::{
     GROUPS_PER_POOL, REPLICAS_MAX, SNAPSHOT_EVERY_MS, SNAPSHOT_KEEP, SNAPSHOT_RULES_MAX,
 };
-use xsan_protocol::map::{Durability, Limits, Pool, Volume, min_replicas};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::policy::{Compression, Locality, Media, Policy, Priority, Spread};
-use xsan_protocol::proto::{LimitsChange, PolicyChange, SnapshotRule};
+use xsan_formats::map::{Durability, Limits, Pool, Volume, min_replicas};
+use xsan_formats::objects::is_internal;
+use xsan_formats::policy::{Compression, Locality, Media, Policy, Priority, Spread};
+use xsan_formats::proto::{LimitsChange, PolicyChange, SnapshotRule};
 
 use super::cold::{replicas_min, with_cold_fields};
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};

@@ -7,10 +7,10 @@
 //! - All files of a pool together are at most as large as its parent, unless it is overcommitted. Both are thin.
 //!   Exceptions: the rollback that undoes a failed import, and every rollback before `FeatureLevel::GUARDS`.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::NAME_BYTES_MAX;
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::{self, FileOwner, FileResize};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::NAME_BYTES_MAX;
+use xsan_formats::map::Volume;
+use xsan_formats::proto::{self, FileOwner, FileResize};
 
 use super::command::{NewVolume, Reply, ServePool};
 use super::error::StateError;

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::QUOTAS_MAX;
-use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::{
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::QUOTAS_MAX;
+use xsan_formats::map::Volume;
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::{
     DeleteTenantQuotaRequest, MarkQuota, ObjectStore, SetTenantQuotaRequest, StoreKind, TenantQuota,
 };
-use xsan_protocol::roster::prefixes_overlap;
+use xsan_formats::roster::prefixes_overlap;
 
 use super::command::{Command, NewSnapshots, Reply};
 use super::error::StateError;

@@ -10,9 +10,9 @@
 //! Invariant: a node rejoins only if its log has no entry that the recovered log lacks.
 //! So its stores have seen no other map than the cluster's, and Raft treats it as a follower that lags.
 
-use xsan_protocol::ids::{GroupId, NodeId, PoolId};
-use xsan_protocol::map::{Group, Pool, change_where};
-use xsan_protocol::proto::RejoinRequest;
+use xsan_formats::ids::{GroupId, NodeId, PoolId};
+use xsan_formats::map::{Group, Pool, change_where};
+use xsan_formats::proto::RejoinRequest;
 
 use super::command::{CommandError, Recover, Reply, RestoreMinimum};
 use super::error::StateError;
@@ -124,8 +124,8 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::error::Code;
-    use xsan_protocol::proto::LogPosition;
+    use xsan_formats::error::Code;
+    use xsan_formats::proto::LogPosition;
 
     use super::*;
     use crate::sample;

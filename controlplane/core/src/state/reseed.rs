@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
-use xsan_protocol::map::{Group, MOVED, Store};
-use xsan_protocol::proto::{Inventory, LayerEnd};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Layer, Lineage, NodeId, StoreId};
+use xsan_formats::map::{Group, MOVED, Store};
+use xsan_formats::proto::{Inventory, LayerEnd};
 
 use super::{ClusterState, Touched};
 
@@ -133,7 +133,7 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::proto::StoreInventory;
+    use xsan_formats::proto::StoreInventory;
 
     use super::*;
     use crate::sample;

@@ -5,8 +5,8 @@
 mod identities;
 mod peers;
 
-use xsan_protocol::proto::change_roster::Change;
-use xsan_protocol::proto::{ChangeRoster, Roster, Site};
+use xsan_formats::proto::change_roster::Change;
+use xsan_formats::proto::{ChangeRoster, Roster, Site};
 
 use super::command::{CommandError, Reply};
 use super::error::StateError;

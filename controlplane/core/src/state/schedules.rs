@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::command::body;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::{ObjectStore, SnapshotRule, StoreKind};
+use xsan_formats::command::body;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Volume;
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::{ObjectStore, SnapshotRule, StoreKind};
 
 use super::command::{CommandError, Reply, Reschedule};
 use super::error::StateError;

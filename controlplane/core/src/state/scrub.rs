@@ -1,15 +1,14 @@
 //! The scrub history of each group: time and result of the last scrubs, and requested ones.
 //!
-//! Stored in the record of the group. `xsan_controlplane::scrub` decides from it which scrubs are due.
+//! Stored in the record of the group. `xsan_control_runtime::scrub` decides from it which scrubs are due.
 //! This file reads no clock.
 //!
 //! Invariants
 //! - The end of a scrub counts once, even if it is reported again: the next order has another number.
 
-use xsan_protocol::ids::{GroupId, Lineage};
-use xsan_protocol::map::Pool;
-use xsan_protocol::proto;
-use xsan_protocol::proto::{LineageRange, ScrubFindings, ScrubResult, ScrubWish};
+use xsan_formats::ids::{GroupId, Lineage};
+use xsan_formats::map::Pool;
+use xsan_formats::proto::{self, LineageRange, ScrubFindings, ScrubResult, ScrubWish};
 
 use super::command::{CommandError, EndScrubs, Reply, WishScrubs};
 use super::error::StateError;

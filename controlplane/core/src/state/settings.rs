@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
+use xsan_formats::feature::FeatureLevel;
 
 use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;

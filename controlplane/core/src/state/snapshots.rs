@@ -18,12 +18,12 @@
 //! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
 //! - Layers are never used again. So a stale replica never shows old data in a new layer.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Layer, Lineage, MapVersion, VolumeHandle, VolumeId};
-use xsan_protocol::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
-use xsan_protocol::map::{Access, Frozen, Limits, Merge, Volume};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::LimitsChange;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Layer, Lineage, MapVersion, VolumeHandle, VolumeId};
+use xsan_formats::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
+use xsan_formats::map::{Access, Frozen, Limits, Merge, Volume};
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::LimitsChange;
 
 use super::command::{
     BeginSnapshot, CloneSnapshot, DropLayer, EndSnapshot, Flatten, NewSnapshots, Reply, RollBack,

@@ -4,12 +4,12 @@
 //! - Each store has its two volumes. No command for volumes changes or deletes these.
 //! - Both volumes of a store have the same policy, and are in the same pool once their moves have ended.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::limits::{BUCKET_NAME_BYTES, GROUPS_PER_POOL, OBJECT_STORES_MAX, VOLUME_BYTES_MAX};
-use xsan_protocol::map::{Access, Durability};
-use xsan_protocol::objects::file_system_of;
-use xsan_protocol::proto::{DeleteFileSystemRequest, ObjectStore, ObjectStoreStatus, StoreKind};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::limits::{BUCKET_NAME_BYTES, GROUPS_PER_POOL, OBJECT_STORES_MAX, VOLUME_BYTES_MAX};
+use xsan_formats::map::{Access, Durability};
+use xsan_formats::objects::file_system_of;
+use xsan_formats::proto::{DeleteFileSystemRequest, ObjectStore, ObjectStoreStatus, StoreKind};
 
 use super::command::{
     AddFileSystem, CommandError, NewVolume, RemoveObjectStore, Reply, SetPolicy, SetStorePolicy,

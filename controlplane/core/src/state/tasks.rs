@@ -10,11 +10,11 @@
 
 mod table;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::command::{BeginTask, EndTask, ReportTask};
-use xsan_protocol::proto::{Task, TaskEnding, TaskOutcome};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Volume;
+use xsan_formats::proto::command::{BeginTask, EndTask, ReportTask};
+use xsan_formats::proto::{Task, TaskEnding, TaskOutcome};
 
 use super::command::{Command, CommandError, DeleteVolume, InTask, NewVolume, Reply};
 use super::error::StateError;

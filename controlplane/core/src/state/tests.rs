@@ -16,12 +16,12 @@ use super::settings::FILL_LIMIT_PERCENT;
 use super::*;
 use crate::sample;
 use crate::timing::OUT_AFTER;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BootId, FencingToken, Incarnation, StoreId};
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::{DamagedStore, Durability};
-use xsan_protocol::proto;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BootId, FencingToken, Incarnation, StoreId};
+use xsan_formats::limits::GROUPS_PER_POOL;
+use xsan_formats::map::{DamagedStore, Durability};
+use xsan_formats::proto;
 
 fn new_node(name: &str, instance: u64) -> Command {
     Command::AddNode(
@@ -110,7 +110,7 @@ fn refused(state: &mut ClusterState, command: Command) -> Code {
     refusal.code
 }
 
-fn any_group(state: &ClusterState) -> xsan_protocol::map::Group {
+fn any_group(state: &ClusterState) -> xsan_formats::map::Group {
     state.map.groups[&GroupId::new(PoolId(1), 5)].clone()
 }
 
@@ -319,7 +319,7 @@ fn a_retried_delete_spares_a_new_volume_of_the_same_name() {
 #[test]
 fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     use prost::Message;
-    use xsan_protocol::limits::{
+    use xsan_formats::limits::{
         API_MESSAGE_MAX, LINK_FRAME_MAX, MAP_PART_BYTES, NAME_BYTES_MAX, NODES_MAX, VOLUME_MESSAGE_MAX,
         VOLUMES_MAX,
     };
@@ -335,14 +335,14 @@ fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     largest.owner = "o".repeat(NAME_BYTES_MAX);
     for number in 2..=VOLUMES_MAX {
         let id = VolumeId(number as u32);
-        let lineage = xsan_protocol::ids::Lineage(u64::MAX);
-        state.map.volumes.insert(id, xsan_protocol::map::Volume { id, lineage, ..largest.clone() });
+        let lineage = xsan_formats::ids::Lineage(u64::MAX);
+        state.map.volumes.insert(id, xsan_formats::map::Volume { id, lineage, ..largest.clone() });
     }
     let message = proto::ClusterMap::from(&state.map);
     let volumes = message.volumes.iter().map(|volume| volume.encoded_len() + 4);
     assert!(volumes.max() <= Some(VOLUME_MESSAGE_MAX));
     assert!(message.encoded_len() <= API_MESSAGE_MAX);
-    let parts = state.map.changes_since(&xsan_protocol::map::ClusterMap::default());
+    let parts = state.map.changes_since(&xsan_formats::map::ClusterMap::default());
     assert!(
         parts
             .iter()

@@ -8,10 +8,10 @@
 //! - A volume does not grow while it is truncated.
 //! - No truncation runs in a lineage that moves.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{MapVersion, VolumeId};
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::command::{BeginErasure, EndErasure};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{MapVersion, VolumeId};
+use xsan_formats::map::Volume;
+use xsan_formats::proto::command::{BeginErasure, EndErasure};
 
 use super::command::{Reply, ResizeVolume};
 use super::error::StateError;

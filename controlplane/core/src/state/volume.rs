@@ -5,20 +5,20 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::command::body;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{
+use xsan_formats::command::body;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{
     Epoch, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId,
 };
-use xsan_protocol::limits::{
+use xsan_formats::limits::{
     GROUPS_PER_POOL, POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD,
 };
-use xsan_protocol::map::{Group, Member, Pool, Volume};
-use xsan_protocol::objects::{describe_volume, is_internal};
-use xsan_protocol::placement::{self, Candidate, Placement, PlacementError};
-use xsan_protocol::policy::Media;
-use xsan_protocol::proto::command::RemovePool;
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::map::{Group, Member, Pool, Volume};
+use xsan_formats::objects::{describe_volume, is_internal};
+use xsan_formats::placement::{self, Candidate, Placement, PlacementError};
+use xsan_formats::policy::Media;
+use xsan_formats::proto::command::RemovePool;
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::cold::check_replica_count;
 use super::command::{CommandError, CreateVolume, DeleteVolume, NewVolume, OnLiveNodes, RenameVolume, Reply};

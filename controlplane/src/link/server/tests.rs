@@ -6,13 +6,13 @@ use tokio::time::Instant;
 use xsan_control_core::sample;
 use xsan_control_core::state::command::{DataStarted, NewNode, NewVolume};
 use xsan_control_core::timing::{LEADER_WAIT, RaftTiming};
+use xsan_control_raft::sample::open;
+use xsan_control_runtime::events::EventLog;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::map::Durability;
 
 use super::*;
-use crate::events::EventLog;
-use crate::raft::tests::open;
 
 const INCARNATION: Incarnation = Incarnation(5);
 const VM: VolumeId = VolumeId(1);

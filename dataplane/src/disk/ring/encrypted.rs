@@ -2,7 +2,7 @@
 //!
 //! The copies in flight are no larger than their originals, which the shard's pool bounds.
 
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 use crate::disk::buffers::Buffer;
 use crate::disk::region::Region;

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
-use xsan_protocol::disk::superblock::Extent;
+use xsan_formats::disk::superblock::Extent;
 
 use super::*;
 use crate::disk::cipher::{self, Cipher};

@@ -12,9 +12,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::map::{ClusterMap, Limits};
-use xsan_protocol::wire::demand::{Demand, Use, fair_rate};
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::map::{ClusterMap, Limits};
+use xsan_formats::wire::demand::{Demand, Use, fair_rate};
 
 use crate::gateway::Counters;
 

@@ -4,9 +4,9 @@
 
 use std::net::IpAddr;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::{Role, Roster};
+use xsan_formats::error::Code;
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::{Role, Roster};
 use xsan_trust::{Caller, Guard, Peer, Proof, tls};
 
 use super::Closed;

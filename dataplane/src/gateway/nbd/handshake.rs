@@ -11,10 +11,10 @@ use std::future::Future;
 use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeHandle;
-use xsan_protocol::mirrors::MIRROR_OWNER;
-use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeHandle;
+use xsan_formats::mirrors::MIRROR_OWNER;
+use xsan_formats::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::Closed;
 use super::access::Access;

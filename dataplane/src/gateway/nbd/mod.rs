@@ -35,9 +35,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::IO_TIMEOUT;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::IO_TIMEOUT;
 use xsan_trust::Guard;
 
 use crate::disk::buffers::BufferPool;

@@ -9,8 +9,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::Closed;
 use super::rules;

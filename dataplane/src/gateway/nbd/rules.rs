@@ -2,9 +2,9 @@
 //!
 //! Pure functions for `session` and `request`. They know the protocol and the error table, but no sockets.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeHandle;
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeHandle;
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::wire::{Errno, Request, command, flag};
 pub use crate::gateway::pieces::REQUEST_BYTES_MAX;

@@ -25,9 +25,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::map::Limits;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::Limits;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::handshake::Negotiated;
 use super::request::{Assembly, BLOCK_STATUS_HELD_BYTES, Progress, placed_bytes, slots};

@@ -8,7 +8,7 @@
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>, all integers big-endian.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use xsan_protocol::ids::{MapVersion, VolumeId};
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::proto::{NvmeController, NvmeHost, NvmePortal, NvmeTable};
+use xsan_formats::ids::{MapVersion, VolumeId};
+use xsan_formats::map::ClusterMap;
+use xsan_formats::proto::{NvmeController, NvmeHost, NvmePortal, NvmeTable};
 
 use super::controller::{Controller, End, Namespace};
 use super::pages::{self, Shown};
@@ -172,7 +172,7 @@ impl Queue {
         let is_first = admin.configuration.get() & ENABLED == 0;
         if self.own().is_discovery {
             let is_for_clients =
-                |node: &xsan_protocol::map::Node| node.client_addresses.contains(&self.ends[1]);
+                |node: &xsan_formats::map::Node| node.client_addresses.contains(&self.ends[1]);
             let via =
                 map.nodes.get(&self.shared.target.node).is_some_and(is_for_clients).then_some(self.ends[1]);
             let portals = table.portals(map, host.id, Some(self.ends[0]), via);

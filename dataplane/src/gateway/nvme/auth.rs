@@ -6,7 +6,7 @@
 //! Source: NVM Express Base Specification 2.0, "DH-HMAC-CHAP Protocol".
 
 use ring::hmac;
-use xsan_protocol::nvme::Secret;
+use xsan_formats::nvme::Secret;
 
 use super::wire::{number, put};
 

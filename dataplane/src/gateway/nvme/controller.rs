@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto::NvmeReservationRequest;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::proto::NvmeReservationRequest;
 
 use crate::disk::os;
 use crate::volume::request::SharedClient;

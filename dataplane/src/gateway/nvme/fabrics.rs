@@ -9,9 +9,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use xsan_common::host::random;
-use xsan_protocol::error::Code;
-use xsan_protocol::nvme::{DISCOVERY_NQN, Secret};
-use xsan_protocol::proto::{NvmeHost, NvmeTable};
+use xsan_formats::error::Code;
+use xsan_formats::nvme::{DISCOVERY_NQN, Secret};
+use xsan_formats::proto::{NvmeHost, NvmeTable};
 use xsan_trust::{Peer, Proof, parse_network};
 
 use super::admin::Admin;

@@ -12,11 +12,11 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::task::Poll;
 use std::time::Duration;
 
-use xsan_protocol::error::{Code, Retry};
-use xsan_protocol::ids::{FencingToken, VolumeId};
-use xsan_protocol::map::Limits;
-use xsan_protocol::nvme::Use;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::error::{Code, Retry};
+use xsan_formats::ids::{FencingToken, VolumeId};
+use xsan_formats::map::Limits;
+use xsan_formats::nvme::Use;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::controller::{Controller, End, Namespace};
 use super::queue::{Data, Queue};

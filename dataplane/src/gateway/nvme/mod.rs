@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use monoio::net::TcpListener;
-use xsan_protocol::proto::{DataStatus, NvmeTable};
+use xsan_formats::proto::{DataStatus, NvmeTable};
 
 use self::queue::Queue;
 pub use self::target::Target;

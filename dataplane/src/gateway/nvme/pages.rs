@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::HOST_EXPORTS_MAX;
-use xsan_protocol::map::Volume;
-use xsan_protocol::nvme::{DISCOVERY_NQN, UUID_BYTES};
-use xsan_protocol::proto::NvmePortal;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, UNIT_SIZE};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::HOST_EXPORTS_MAX;
+use xsan_formats::map::Volume;
+use xsan_formats::nvme::{DISCOVERY_NQN, UUID_BYTES};
+use xsan_formats::proto::NvmePortal;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, UNIT_SIZE};
 
 use super::controller::Controller;
 use super::wire::{CAPSULE_DATA_MAX, QUEUE_DEPTH_MAX, SECTOR_SHIFT, TRANSFER_MAX, put};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use monoio::net::TcpStream;
-use xsan_protocol::checksum::{crc32c, crc32c_of_parts};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::checksum::{crc32c, crc32c_of_parts};
+use xsan_formats::units::PAGE_SIZE;
 
 use super::Shared;
 use super::admin::Admin;

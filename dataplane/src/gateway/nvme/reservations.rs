@@ -4,10 +4,10 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use xsan_protocol::nvme::Use;
-use xsan_protocol::proto::NvmeReservationRequest;
-use xsan_protocol::proto::nvme_export::Outcome;
-use xsan_protocol::proto::nvme_reservation_request::Action;
+use xsan_formats::nvme::Use;
+use xsan_formats::proto::NvmeReservationRequest;
+use xsan_formats::proto::nvme_export::Outcome;
+use xsan_formats::proto::nvme_reservation_request::Action;
 
 use super::io::{MAP_CHECKED, Path, Stop, Used};
 use super::queue::{Data, Queue};

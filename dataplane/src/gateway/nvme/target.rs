@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use xsan_protocol::ids::{Incarnation, NodeId};
-use xsan_protocol::limits::NODES_MAX;
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::proto::nvme_report::{Open, Settled};
-use xsan_protocol::proto::{DataStatus, NvmeGateway, NvmeReport, NvmeTable};
+use xsan_formats::ids::{Incarnation, NodeId};
+use xsan_formats::limits::NODES_MAX;
+use xsan_formats::map::ClusterMap;
+use xsan_formats::proto::nvme_report::{Open, Settled};
+use xsan_formats::proto::{DataStatus, NvmeGateway, NvmeReport, NvmeTable};
 
 use super::controller::{Controller, lock};
 use crate::disk::os;

@@ -2,8 +2,8 @@
 //!
 //! Pure functions. Bytes from a host are decoded, and never asserted.
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::limits::FRAME_DATA_MAX;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::limits::FRAME_DATA_MAX;
 
 /// Every PDU begins with this many bytes of its head.
 pub const HEAD_BYTES: usize = 24;

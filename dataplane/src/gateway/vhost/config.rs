@@ -13,7 +13,7 @@ use virtio_bindings::virtio_blk::{
 };
 use virtio_bindings::virtio_config::VIRTIO_F_VERSION_1;
 use virtio_bindings::virtio_ring::{VIRTIO_RING_F_EVENT_IDX, VIRTIO_RING_F_INDIRECT_DESC};
-use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE, UNIT_SIZE};
+use xsan_formats::units::{PAGE_SIZE, SECTOR_SIZE, UNIT_SIZE};
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{Immutable, IntoBytes, Unaligned};
 

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeId;
 
 use super::channel;
 use crate::disk::os;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use monoio::task::JoinHandle;
 use monoio::time::timeout_at;
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use super::connection::{self, Connection};
 use super::memory::Memory;

@@ -21,7 +21,7 @@ use vhost::vhost_user::message::{
 use vhost::vhost_user::{Error, GpuBackend, Result, VhostUserBackendReqHandlerMut};
 use virtio_bindings::virtio_blk::VIRTIO_BLK_F_FLUSH;
 use virtio_bindings::virtio_ring::VIRTIO_RING_F_EVENT_IDX;
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use super::channel;
 use super::config::{self, QUEUE_SIZE_MAX, QUEUES_MAX};

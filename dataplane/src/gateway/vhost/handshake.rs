@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use vhost::vhost_user::message::FrontendReq;
 use vhost::vhost_user::{BackendReqHandler, Error, Result, VhostUserBackendReqHandler};
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use super::channel::{self, FLAGS};
 use super::config;

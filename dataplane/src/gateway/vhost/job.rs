@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use vm_memory::Bytes;
-use xsan_protocol::error::Code;
-use xsan_protocol::map::Limits;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::map::Limits;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::device::Opened;
 use super::memory::Memory;

@@ -51,8 +51,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use monoio::net::UnixListener;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeId;
 
 use crate::disk::driver::for_runtime;
 use crate::disk::os;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 use super::Gateway;
 use super::connection::{Connection, lock};

@@ -17,7 +17,7 @@ use virtio_bindings::virtio_blk::{
 };
 use virtio_queue::desc::split::Descriptor;
 use vm_memory::{Address, Bytes, GuestAddress, GuestMemory};
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::config::{QUEUE_SIZE_MAX, RANGE_SECTORS_MAX, RANGES_MAX};
 

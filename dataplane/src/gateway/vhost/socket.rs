@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use xsan_common::net::sockets::listen_for_guests;
-use xsan_protocol::ids::VolumeId;
+use xsan_formats::ids::VolumeId;
 
 const SUFFIX: &str = ".sock";
 

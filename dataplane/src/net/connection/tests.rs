@@ -1,9 +1,9 @@
 use std::net::Ipv4Addr;
 
 use monoio::net::TcpListener;
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{ClusterId, Incarnation, NodeId, ShardIndex};
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{ClusterId, Incarnation, NodeId, ShardIndex};
+use xsan_formats::units::PAGE_SIZE;
 
 use super::*;
 use crate::disk::driver::Driver;

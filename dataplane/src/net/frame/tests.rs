@@ -1,8 +1,8 @@
 use proptest::prelude::*;
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{Epoch, Seq, Version};
-use xsan_protocol::wire::header::HEADER_SIZE;
-use xsan_protocol::wire::replication::EntryKind;
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{Epoch, Seq, Version};
+use xsan_formats::wire::header::HEADER_SIZE;
+use xsan_formats::wire::replication::EntryKind;
 
 use super::*;
 use crate::disk::buffers::BufferPool;

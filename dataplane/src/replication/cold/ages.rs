@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::{Lineage, Version};
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::ids::{Lineage, Version};
+use xsan_formats::map::ClusterMap;
 
 /// With more notes, the old ones are thinned out.
 const NOTES_MAX: usize = 160;
@@ -92,7 +92,7 @@ impl Delays {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::{Epoch, Seq};
+    use xsan_formats::ids::{Epoch, Seq};
 
     use super::*;
 

@@ -11,13 +11,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Seq, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{UNIT_SIZE, UNITS_PER_BLOCK};
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::{Opcode, flags};
-use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, block_digest};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Seq, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::{Opcode, flags};
+use xsan_formats::wire::replication::{BlockDigest, BlockVersions, block_digest};
 use zerocopy::IntoBytes;
 
 use super::calls::Answer;

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::{FragmentGroup, Keeper};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, NodeId, StoreId, Version};
-use xsan_protocol::map::Room;
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::cold::{FragmentGroup, Keeper};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, GroupId, NodeId, StoreId, Version};
+use xsan_formats::map::Room;
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::Opcode;
 use zerocopy::IntoBytes;
 
 use super::Layout;

@@ -6,8 +6,8 @@
 use std::sync::{Arc, LazyLock};
 
 use rusty_erasure::{Coder, Matrix};
-use xsan_protocol::cold::{ErasureCode, Stub, WIDTH_MAX};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
+use xsan_formats::cold::{ErasureCode, Stub, WIDTH_MAX};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
 
 use crate::disk::buffers::{BufferPool, Claim};
 use crate::disk::crc;
@@ -116,7 +116,7 @@ fn decode(code: ErasureCode, fragments: &[Option<&[u8]>]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::Version;
+    use xsan_formats::ids::Version;
 
     use super::*;
     use crate::store::tests::rig::{data, pool};

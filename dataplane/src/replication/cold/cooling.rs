@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use xsan_protocol::ids::{BlockKey, Lineage, NodeId, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PAGES_PER_BLOCK;
+use xsan_formats::ids::{BlockKey, Lineage, NodeId, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PAGES_PER_BLOCK;
 
 use super::ages::{Notes, shortened};
 use super::audit::Audit;

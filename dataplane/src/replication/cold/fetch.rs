@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::cold::{ErasureCode, Keeper, Stub};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::{Opcode, flags};
+use xsan_formats::cold::{ErasureCode, Keeper, Stub};
+use xsan_formats::error::Code;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::{Opcode, flags};
 
 use super::Layout;
 use super::calls::{Address, Answer, Caller, Calls};

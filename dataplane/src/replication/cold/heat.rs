@@ -5,9 +5,9 @@
 //!
 //! Members serve reads too, so they report theirs to the primary.
 
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::wire::header::Opcode;
 
 use super::Layout;
 use crate::hash::DeterministicMap;

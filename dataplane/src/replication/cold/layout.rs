@@ -1,9 +1,9 @@
 //! Layout: the part of the cluster map that concerns the cold data of one group.
 
-use xsan_protocol::cold::{ErasureCode, Keeper};
-use xsan_protocol::ids::{Epoch, GroupId, Incarnation, NodeId, StoreId};
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::units::PageRange;
+use xsan_formats::cold::{ErasureCode, Keeper};
+use xsan_formats::ids::{Epoch, GroupId, Incarnation, NodeId, StoreId};
+use xsan_formats::map::ClusterMap;
+use xsan_formats::units::PageRange;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Layout {

@@ -29,11 +29,11 @@ mod sweep;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use xsan_protocol::ids::{BlockKey, GroupId, NodeId, Version};
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::map::{ClusterMap, Pool};
-use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
-use xsan_protocol::wire::header::Header;
+use xsan_formats::ids::{BlockKey, GroupId, NodeId, Version};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::map::{ClusterMap, Pool};
+use xsan_formats::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
+use xsan_formats::wire::header::Header;
 
 use super::context::{Context, ReadJob};
 use super::group::Group;

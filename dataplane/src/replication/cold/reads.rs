@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::cold::Stub;
-use xsan_protocol::error::Code;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::cold::Stub;
+use xsan_formats::error::Code;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
 
 use super::calls::{Answer, Caller};
 use super::fetch::{Fetch, Stripe};

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
-use xsan_protocol::wire::header::flags;
+use xsan_formats::error::Code;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE};
+use xsan_formats::wire::header::flags;
 
 use super::calls::Answer;
 use super::code::{Encoded, Restored};

@@ -8,12 +8,12 @@
 //!
 //! No client waits for any of this. A new epoch ends the sweep, and its batch is forgotten.
 
-use xsan_protocol::cold::Keeper;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Seq, Version};
-use xsan_protocol::map::MOVED;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::cold::Keeper;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Seq, Version};
+use xsan_formats::map::MOVED;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::ages::{Notes, shortened};
 use super::calls::Answer;

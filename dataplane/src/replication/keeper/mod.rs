@@ -13,14 +13,14 @@ mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::cold::{FragmentGroup, Keeper};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, StoreId, Version};
-use xsan_protocol::map::Room;
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::{Header, Opcode, flags};
-use xsan_protocol::wire::replication::BlockDigest;
+use xsan_formats::cold::{FragmentGroup, Keeper};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, GroupId, Seq, StoreId, Version};
+use xsan_formats::map::Room;
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::{Header, Opcode, flags};
+use xsan_formats::wire::replication::BlockDigest;
 use zerocopy::IntoBytes;
 
 use super::context::Context;

@@ -2,13 +2,13 @@
 //!
 //! Invariant: a reply has pages only of the requested version, although cells are reused during reads.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeHandle;
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::fragments::FragmentPart;
-use xsan_protocol::wire::header::flags;
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeHandle;
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::fragments::FragmentPart;
+use xsan_formats::wire::header::flags;
 
 use super::{Job, Keepers, Place, Request, is_current, reply};
 use crate::disk::buffers::Claim;

@@ -3,9 +3,9 @@
 //! Invariant: fragments are emptied only if another store is the present keeper of their position,
 //! or if their pool is removed.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::ids::{GroupId, StoreId, Version};
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::ids::{GroupId, StoreId, Version};
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::{Job, Keepers, Place};
 use crate::disk::buffers::Claim;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::Layer;
+use xsan_formats::ids::Layer;
 
 use super::{Generation, LayerTree};
 use crate::store::LayerUnits;

@@ -1,5 +1,5 @@
-use xsan_protocol::ids::{PoolId, VolumeId};
-use xsan_protocol::map::{Move, Pool};
+use xsan_formats::ids::{PoolId, VolumeId};
+use xsan_formats::map::{Move, Pool};
 
 use super::*;
 

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, Lineage, Seq, Version};
-use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Layer, Lineage, Seq, Version};
+use xsan_formats::units::{PageRange, UNITS_PER_BLOCK};
 
 /// Parts of one block that are read or sent at the same time.
 const PARTS_MAX: usize = 4;

@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::{BlockKey, NodeId, Version};
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::replication::UnitChecksums;
+use xsan_formats::ids::{BlockKey, NodeId, Version};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::replication::UnitChecksums;
 
 use super::Primary;
 use super::scrub::{Scrub, Step};

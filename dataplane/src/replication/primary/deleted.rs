@@ -9,9 +9,9 @@
 //! All of it is zeroed by ordinary writes of the group, without a client.
 //! `searches` keeps the positions.
 
-use xsan_protocol::ids::{BlockKey, Lineage};
-use xsan_protocol::map;
-use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
+use xsan_formats::ids::{BlockKey, Lineage};
+use xsan_formats::map;
+use xsan_formats::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
 use super::Primary;
 use super::merges::Progress;

@@ -4,7 +4,7 @@
 //!
 //! Invariant: within an epoch, `flushed` only grows.
 
-use xsan_protocol::ids::{NodeId, Seq};
+use xsan_formats::ids::{NodeId, Seq};
 
 use crate::replication::action::{Origin, RequestId};
 

@@ -6,9 +6,9 @@
 //!
 //! Invariant: a flush is answered only after a round, or such an entry, that covers every entry acknowledged before it.
 
-use xsan_protocol::ids::{NodeId, Seq};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::wire::header::Opcode;
 
 use super::super::context::Context;
 use super::super::flush::FlushWaiter;

@@ -5,10 +5,10 @@
 //!
 //! Invariant: a gather returns no page that was freed while it was read.
 
-use xsan_protocol::checksum;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::checksum;
+use xsan_formats::error::Code;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::Primary;
 use super::reads::answer_read;

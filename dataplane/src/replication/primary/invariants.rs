@@ -2,7 +2,7 @@
 //!
 //! The check changes nothing. Its cost grows with the requests in progress, and not with the data of the group.
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use super::learners::Step;
 use super::{Gather, Phase, Primary};

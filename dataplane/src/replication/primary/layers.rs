@@ -17,13 +17,13 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::checksum;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, Layer, Seq, Version};
-use xsan_protocol::map::Durability;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::checksum;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, Layer, Seq, Version};
+use xsan_formats::map::Durability;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
 use super::partial::starting_partial;

@@ -10,11 +10,11 @@
 
 use std::collections::VecDeque;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, NodeId, Seq, StoreId, Version};
-use xsan_protocol::units::UNIT_SIZE;
-use xsan_protocol::wire::header::{Header, Opcode};
-use xsan_protocol::wire::replication::PeerInfo;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Epoch, GroupId, NodeId, Seq, StoreId, Version};
+use xsan_formats::units::UNIT_SIZE;
+use xsan_formats::wire::header::{Header, Opcode};
+use xsan_formats::wire::replication::PeerInfo;
 
 use super::members::{ASK_AGAIN_NS, PROPOSE_AGAIN_NS, is_due};
 use super::resync::{Compare, Difference, Pass};

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Layer, Lineage, VolumeHandle};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockIndex, BlockKey, Layer, Lineage, VolumeHandle};
 
 use super::Primary;
 use crate::replication::action::LISTED_BLOCKS_MAX;

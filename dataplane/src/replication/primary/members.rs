@@ -5,11 +5,11 @@
 //!
 //! Invariant: a member gets every entry, in order, from the moment it is `synced` until it is lost.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Lineage, MapVersion, NodeId, Seq, StoreId};
-use xsan_protocol::map::Room;
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::replication::PeerInfo;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{Lineage, MapVersion, NodeId, Seq, StoreId};
+use xsan_formats::map::Room;
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::replication::PeerInfo;
 
 use super::{Learner, Phase, Primary};
 use crate::replication::action::Change;

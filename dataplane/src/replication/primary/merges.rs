@@ -12,11 +12,11 @@
 //!   A whiteout that hides nothing leaves both.
 //! - A unit that a client has changed since it was read does not move. The search tries again.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, Version};
-use xsan_protocol::map::{Durability, Room};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Layer, Version};
+use xsan_formats::map::{Durability, Room};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::Primary;
 use crate::replication::context::{Context, ReadPurpose};

@@ -24,12 +24,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Epoch, GroupId, NodeId, Seq};
-use xsan_protocol::map::Room;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto::{GroupDamage, LostPages};
-use xsan_protocol::wire::header::{Opcode, flags};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{Epoch, GroupId, NodeId, Seq};
+use xsan_formats::map::Room;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::proto::{GroupDamage, LostPages};
+use xsan_formats::wire::header::{Opcode, flags};
 
 use super::action::{Action, Served};
 use super::action::{Origin, Reply, RequestId};

@@ -1,6 +1,6 @@
 //! Moves: blocks of this group are copied to another pool, one at a time, while clients use their volumes.
 //!
-//! `xsan_protocol::map::Move` explains the stages. The search of `deleted` finds the blocks.
+//! `xsan_formats::map::Move` explains the stages. The search of `deleted` finds the blocks.
 //! `block_move` keeps the state of an attempt.
 //!
 //! 1. The new group removes everything that an earlier attempt left there.
@@ -21,12 +21,12 @@
 //!   It accepts a new block only if they have packed enough of the earlier ones.
 //! - While a lineage moves, clients' zeroes leave the versions of units, so a block with data stays one.
 
-use xsan_protocol::checksum;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Layer, Lineage, Seq, Version};
-use xsan_protocol::map::{Durability, MOVED, Room};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_BLOCK, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::checksum;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Layer, Lineage, Seq, Version};
+use xsan_formats::map::{Durability, MOVED, Room};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_BLOCK, PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
 use super::block_move::{BlockMove, Parts, Pass, Versions};

@@ -18,10 +18,10 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::{BlockKey, Layer, Version};
-use xsan_protocol::map::Durability;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PageRange, UNITS_PER_BLOCK};
+use xsan_formats::ids::{BlockKey, Layer, Version};
+use xsan_formats::map::Durability;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
 use super::merges::{Merge, Start};

@@ -18,12 +18,12 @@
 //! Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014,
 //! for comparing journals by (epoch, seq).
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{NodeId, Seq};
-use xsan_protocol::map;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::replication::FetchMeta;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::map;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::replication::FetchMeta;
 
 use super::members::Member;
 use super::{Learner, Primary};

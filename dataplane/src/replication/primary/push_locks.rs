@@ -2,8 +2,8 @@
 //!
 //! `resync` takes and ends the locks, and says why they are needed.
 
-use xsan_protocol::ids::{BlockKey, NodeId};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{BlockKey, NodeId};
+use xsan_formats::units::PageRange;
 
 /// A unit on its way to a learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, Seq, Version, VolumeHandle};
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::replication::PushMeta;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, Seq, Version, VolumeHandle};
+use xsan_formats::units::{PAGE_SIZE, PageRange};
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::replication::PushMeta;
 
 use super::Primary;
 use super::requests::{PartialWriteLock, Waiting};

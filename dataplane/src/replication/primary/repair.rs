@@ -12,14 +12,14 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, Seq, Version};
-use xsan_protocol::limits::FRAME_DATA_MAX;
-use xsan_protocol::map::add_lost_pages;
-use xsan_protocol::proto::LostPages;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
-use xsan_protocol::wire::header::{Header, Opcode};
-use xsan_protocol::wire::replication::PushMeta;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, Seq, Version};
+use xsan_formats::limits::FRAME_DATA_MAX;
+use xsan_formats::map::add_lost_pages;
+use xsan_formats::proto::LostPages;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
+use xsan_formats::wire::header::{Header, Opcode};
+use xsan_formats::wire::replication::PushMeta;
 
 use super::Primary;
 use crate::disk::buffers::BufferMut;

@@ -7,14 +7,14 @@
 //! - Requests for the same pages take effect in the order in which they arrived.
 //! - A read returns only acknowledged content. A client reads the same content again after a failover.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockKey, FencingToken, NodeId, Seq, Version, VolumeHandle};
-use xsan_protocol::limits::{GROUP_WRITES_MAX, PAGES_PER_WRITE_MAX};
-use xsan_protocol::map::Durability;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, FencingToken, NodeId, Seq, Version, VolumeHandle};
+use xsan_formats::limits::{GROUP_WRITES_MAX, PAGES_PER_WRITE_MAX};
+use xsan_formats::map::Durability;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange};
+use xsan_formats::wire::header::Opcode;
 
 use super::flush_queue::FlushWait;
 use super::reads::answer_read;

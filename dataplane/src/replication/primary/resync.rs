@@ -16,12 +16,12 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, NodeId, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
-use xsan_protocol::wire::header::{Header, Opcode};
-use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, PushMeta, block_digest};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, NodeId, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::wire::header::{Header, Opcode};
+use xsan_formats::wire::replication::{BlockDigest, BlockVersions, PushMeta, block_digest};
 use zerocopy::IntoBytes;
 
 use super::Primary;

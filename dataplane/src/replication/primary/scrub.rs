@@ -14,10 +14,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_protocol::ids::{BlockKey, NodeId, Version};
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
-use xsan_protocol::wire::header::Opcode;
-use xsan_protocol::wire::replication::{BlockDigest, BlockVersions, block_digest};
+use xsan_formats::ids::{BlockKey, NodeId, Version};
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::wire::header::Opcode;
+use xsan_formats::wire::replication::{BlockDigest, BlockVersions, block_digest};
 use zerocopy::IntoBytes;
 
 use super::Primary;
@@ -413,7 +413,7 @@ impl Scrub {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::{Epoch, GroupId, Seq};
+    use xsan_formats::ids::{Epoch, GroupId, Seq};
 
     use super::*;
 

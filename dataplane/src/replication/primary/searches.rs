@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::ids::{BlockIndex, BlockKey, Lineage, Seq};
-use xsan_protocol::map::MOVED;
+use xsan_formats::ids::{BlockIndex, BlockKey, Lineage, Seq};
+use xsan_formats::map::MOVED;
 
 /// Blocks with unread units that are noted one by one. With more, the search looks at all blocks.
 const UNREAD_MAX: usize = 1024;

@@ -4,9 +4,9 @@
 //!
 //! Invariant: a settled epoch holds back no acknowledgement and no learner.
 
-use xsan_protocol::ids::{NodeId, Seq};
-use xsan_protocol::map;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::map;
+use xsan_formats::mutation::Mutation;
 
 use super::members::is_due;
 

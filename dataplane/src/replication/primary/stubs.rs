@@ -5,12 +5,12 @@
 //!
 //! Invariant: no entry writes data to a part of a stub. The write waits until the unit is hot.
 
-use xsan_protocol::cold::Stub;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, Version};
-use xsan_protocol::map::Durability;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::PageRange;
+use xsan_formats::cold::Stub;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, Version};
+use xsan_formats::map::Durability;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::PageRange;
 
 use super::Primary;
 use super::layers::{Copy, CopyCause};

@@ -6,7 +6,7 @@
 //! Invariant: an entry keeps its seq when its client gets an error.
 //! It may still take effect, but never after a later write of that client.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::Primary;
 use crate::replication::action::RequestId;

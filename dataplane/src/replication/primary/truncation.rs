@@ -9,10 +9,10 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::BlockKey;
-use xsan_protocol::map::Durability;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::BlockKey;
+use xsan_formats::map::Durability;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::Primary;
 use super::layers::{Copy, CopyCause, is_held};

@@ -3,9 +3,9 @@
 //! A trim leaves them above data of a snapshot (see `layers`). Copies, merges, moves and resync keep them.
 //! Zeroes that a client wrote as data stay data, because it may rely on their space.
 
-use xsan_protocol::ids::{BlockKey, Version};
-use xsan_protocol::map::Durability;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::ids::{BlockKey, Version};
+use xsan_formats::map::Durability;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::Primary;
 use crate::replication::action::RequestId;

@@ -17,14 +17,14 @@ mod faults;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{
     BlockIndex, BlockKey, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
     ShardIndex, StoreId,
 };
-use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
-use xsan_protocol::units::{PAGE_SIZE, PageRange, SECTOR_SIZE};
+use xsan_formats::map::{ClusterMap, Durability, Group, Member, Pool};
+use xsan_formats::units::{PAGE_SIZE, PageRange, SECTOR_SIZE};
 
 use super::model::ModelStore;
 use super::pool;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{
+use xsan_formats::error::Code;
+use xsan_formats::ids::{
     BlockIndex, BlockKey, BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId,
     Seq, ShardIndex, StoreId, Version,
 };
-use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool};
-use xsan_protocol::units::PageRange;
-use xsan_protocol::wire::header::{Opcode, flags};
-use xsan_protocol::wire::replication::PeerInfo;
+use xsan_formats::map::{ClusterMap, Durability, Group, Member, Pool};
+use xsan_formats::units::PageRange;
+use xsan_formats::wire::header::{Opcode, flags};
+use xsan_formats::wire::replication::PeerInfo;
 
 use super::pool;
 use crate::disk::buffers::{BufferMut, BufferPool};
@@ -154,7 +154,7 @@ impl Shard {
         let mut buffer = pool().alloc(PAGES.bytes()).unwrap();
         buffer.fill(block as u8 + 1);
         let bytes = buffer.freeze();
-        let checksums = xsan_protocol::checksum::page_checksums(&bytes);
+        let checksums = xsan_formats::checksum::page_checksums(&bytes);
         let data = PageData { bytes, checksums };
         self.request(GroupOperation::Write { key: key(block), pages: PAGES, data, fua: false }, None);
     }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
-use xsan_protocol::wire::replication::block_digest;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::wire::replication::block_digest;
 
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::replication::replica::version_after;

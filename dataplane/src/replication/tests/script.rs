@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use words::{Words, content, filled, lost_pages, pages_of, place, show_entry, show_frame};
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{
     BootId, Epoch, GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, ShardIndex, StoreId,
     VolumeHandle, VolumeId,
 };
-use xsan_protocol::map::{ClusterMap, Durability, Group, Member, Pool, Volume};
-use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
+use xsan_formats::map::{ClusterMap, Durability, Group, Member, Pool, Volume};
+use xsan_formats::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::model::ModelStore;
 use super::pool;

@@ -1,8 +1,8 @@
 //! Tests of counting, on a real store with a simulated device.
 
-use xsan_protocol::ids::{PoolId, VolumeHandle, VolumeId};
-use xsan_protocol::map::{ClusterMap, Move, MoveStage, Volume};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{PoolId, VolumeHandle, VolumeId};
+use xsan_formats::map::{ClusterMap, Move, MoveStage, Volume};
+use xsan_formats::units::PageRange;
 
 use super::*;
 use crate::store::tests::rig::Rig;

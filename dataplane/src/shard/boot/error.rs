@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use xsan_common::config::{ConfigError, FieldError};
 use xsan_common::host;
 use xsan_common::process::exit::{code_of, code_of_config};
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::disk::device::DeviceError;
 use crate::disk::ring::RingError;

@@ -10,8 +10,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::mpsc;
 
-use xsan_protocol::ids::ShardIndex;
-use xsan_protocol::map;
+use xsan_formats::ids::ShardIndex;
+use xsan_formats::map;
 
 use super::{BootError, ShardPlan};
 use crate::disk::buffers::BufferPool;

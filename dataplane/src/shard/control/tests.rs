@@ -1,6 +1,6 @@
 //! Tests of the messages that shard 0 exchanges with the control process.
 
-use xsan_protocol::ids::{PoolId, VolumeHandle};
+use xsan_formats::ids::{PoolId, VolumeHandle};
 
 use super::*;
 use crate::replication::StoredUsage;

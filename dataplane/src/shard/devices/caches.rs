@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use xsan_common::config::Device as Listed;
-use xsan_protocol::disk::DiskFormatError;
-use xsan_protocol::disk::superblock::{Extent, Role, Superblock};
-use xsan_protocol::ids::StoreId;
-use xsan_protocol::proto;
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::disk::DiskFormatError;
+use xsan_formats::disk::superblock::{Extent, Role, Superblock};
+use xsan_formats::ids::StoreId;
+use xsan_formats::proto;
+use xsan_formats::units::UNIT_SIZE;
 
 use super::look::device_id;
 use crate::disk::buffers::BufferPool;

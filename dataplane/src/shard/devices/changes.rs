@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use xsan_common::config::{Device as Listed, DeviceChanges, Media, Role, is_same};
 use xsan_common::host::disks;
-use xsan_protocol::disk::StoreFormat;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ShardIndex, StoreId};
-use xsan_protocol::proto::change_device_request::Change;
-use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::{map, policy, proto};
+use xsan_formats::disk::StoreFormat;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ShardIndex, StoreId};
+use xsan_formats::proto::change_device_request::Change;
+use xsan_formats::proto::link_message::Body;
+use xsan_formats::{map, policy, proto};
 
 use super::caches::Cache;
 use super::returns::Returns;

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use xsan_common::config::{
     Device as Listed, DeviceChanges, Identities, KnownDevice, Role, WriteCache, is_same,
 };
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
 
 use super::DeviceSet;
 use super::look::Seen;

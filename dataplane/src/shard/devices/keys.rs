@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use ring::{aead, hkdf};
 use xsan_common::config::Storage;
-use xsan_protocol::disk::superblock::WRAPPED_KEY_BYTES;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
+use xsan_formats::disk::superblock::WRAPPED_KEY_BYTES;
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
 
 use crate::disk::cipher::{DeviceKey, random};
 

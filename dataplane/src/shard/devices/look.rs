@@ -7,10 +7,10 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use xsan_common::config::{Device as Listed, Media, Role};
-use xsan_protocol::disk::superblock;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
-use xsan_protocol::proto;
+use xsan_formats::disk::superblock;
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
+use xsan_formats::proto;
 
 use super::DeviceSet;
 use super::survey::stranger;

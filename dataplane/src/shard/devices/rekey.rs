@@ -7,9 +7,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
-use xsan_protocol::proto::KeyStatus;
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
+use xsan_formats::proto::KeyStatus;
 
 use super::DeviceSet;
 use super::keys::{KeyError, NodeKeys, WrappingKey};

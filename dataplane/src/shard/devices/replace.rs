@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use xsan_common::config::Media;
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::{self, AddDevice, ChangeDeviceReply, RemoveDevice, ReplaceDevice};
+use xsan_formats::error::Code;
+use xsan_formats::proto::{self, AddDevice, ChangeDeviceReply, RemoveDevice, ReplaceDevice};
 
 use super::changes::{DeviceManager, refused};
 use crate::shard::boot::BootError;

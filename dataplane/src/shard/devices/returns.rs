@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use xsan_common::config::{Device as Listed, is_same};
 use xsan_common::logging;
 use xsan_common::process::exit;
-use xsan_protocol::disk::superblock::{self, Superblock};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
-use xsan_protocol::map;
+use xsan_formats::disk::superblock::{self, Superblock};
+use xsan_formats::error::Code;
+use xsan_formats::ids::StoreId;
+use xsan_formats::map;
 
 use super::Capacity;
 use super::changes::{DeviceManager, refused};

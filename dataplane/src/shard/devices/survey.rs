@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use xsan_common::config::{Device as Listed, Media, Role, WriteCache};
-use xsan_protocol::disk::StoreFormat;
-use xsan_protocol::disk::superblock::{self, Superblock};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{ClusterId, NodeId, ShardIndex, StoreId};
+use xsan_formats::disk::StoreFormat;
+use xsan_formats::disk::superblock::{self, Superblock};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 
 use super::caches::{self, Cache};
 use super::identify::{Identified, Use};

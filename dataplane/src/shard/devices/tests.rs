@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use xsan_common::config::{Device, Media, Role};
-use xsan_protocol::checksum::crc32c;
-use xsan_protocol::disk::StoreFormat;
-use xsan_protocol::disk::checkpoint::Checkpoint;
-use xsan_protocol::disk::journal::{BatchHeader, Descriptor, HeadWriter, Kind};
-use xsan_protocol::disk::superblock::{OFFSETS, Superblock};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockKey, GroupId, Incarnation, Seq, Version};
-use xsan_protocol::units::PageRange;
+use xsan_formats::checksum::crc32c;
+use xsan_formats::disk::StoreFormat;
+use xsan_formats::disk::checkpoint::Checkpoint;
+use xsan_formats::disk::journal::{BatchHeader, Descriptor, HeadWriter, Kind};
+use xsan_formats::disk::superblock::{OFFSETS, Superblock};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{BlockKey, GroupId, Incarnation, Seq, Version};
+use xsan_formats::units::PageRange;
 
 use super::*;
 use crate::disk::device::DeviceOptions;

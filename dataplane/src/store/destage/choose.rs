@@ -1,6 +1,6 @@
 //! Chooses the blocks of a destage cycle, and the place of each one's state: the change log or a slot.
 
-use xsan_protocol::disk::changes::{change_bytes, chunk_bytes};
+use xsan_formats::disk::changes::{change_bytes, chunk_bytes};
 
 use super::{CYCLE_BLOCKS_MAX, Store};
 use crate::store::change_log::SMALL_UNITS_MAX;

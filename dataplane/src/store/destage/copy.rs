@@ -1,8 +1,8 @@
 //! Copies the pages of a destage cycle from memory or the journal to their capacity units.
 
-use xsan_protocol::limits::PAGES_PER_WRITE_MAX;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
 
 use super::{Phase, SKIP_NS, Store};
 use crate::disk::buffers::{Buffer, BufferMut};

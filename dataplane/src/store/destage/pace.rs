@@ -5,7 +5,7 @@
 //!
 //! A hard disk gains from sorting many pages. So its destage starts when half of the journal is taken.
 
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::Store;
 use crate::io::DeviceRole;

@@ -1,8 +1,8 @@
 //! Writes the new states of a destage cycle: changes to the change log, and whole block records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE};
-use xsan_protocol::disk::changes::{ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
-use xsan_protocol::disk::summary::SLOTS_PER_SHEET;
+use xsan_formats::disk::block_record::{BlockRecord, RECORD_SIZE};
+use xsan_formats::disk::changes::{ChunkHeader, ChunkWriter, change_bytes, chunk_bytes};
+use xsan_formats::disk::summary::SLOTS_PER_SHEET;
 
 use super::{Phase, Store};
 use crate::store::index::{IN_LOG, Snapshot};

@@ -1,6 +1,6 @@
 //! Keeps the summary current: the head before a cycle's records, and the sheets with them.
 
-use xsan_protocol::disk::summary::{Head, PENDING_SLOTS_MAX, SHEET_SIZE, SLOTS_PER_SHEET, Sheet};
+use xsan_formats::disk::summary::{Head, PENDING_SLOTS_MAX, SHEET_SIZE, SLOTS_PER_SHEET, Sheet};
 
 use super::choose::CYCLE_BLOCKS_LOGGED_MAX;
 use super::{Snapshot, Store};

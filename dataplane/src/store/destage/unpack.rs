@@ -2,7 +2,7 @@
 //!
 //! Damaged pages are handled like those in the journal: see `destage`.
 
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::Store;
 use crate::disk::buffers::BufferMut;

@@ -1,10 +1,10 @@
 //! Applies entries and pushes to the index, at runtime and during replay.
 
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::disk::block_record::NO_CAPACITY;
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::disk::block_record::NO_CAPACITY;
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::labels::version_of_cells;
 use super::{Block, Index, JournalPage, unit_bits, version_after};

@@ -18,11 +18,11 @@
 //! - A version for each page takes sixteen times the memory.
 //! - A version for each block makes a missed 4 KiB write cost 4 MiB.
 
-use xsan_protocol::disk::block_record::NO_CAPACITY;
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Seq, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::disk::block_record::NO_CAPACITY;
+use xsan_formats::ids::{BlockKey, Epoch, GroupId, Seq, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::checksums::Checksums;
 use super::labels::Labels;

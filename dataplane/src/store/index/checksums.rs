@@ -10,8 +10,8 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use xsan_protocol::disk::block_record::BlockRecord;
-use xsan_protocol::units::PAGES_PER_UNIT;
+use xsan_formats::disk::block_record::BlockRecord;
+use xsan_formats::units::PAGES_PER_UNIT;
 
 use super::state::bits;
 use super::{Block, Index};

@@ -2,9 +2,9 @@
 //!
 //! `store::destage` copies the pages and writes the records.
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, Packing, UnitRecord};
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::disk::block_record::{BlockRecord, NO_CAPACITY, Packing, UnitRecord};
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::mutation::Mutation;
 
 use super::state::{BlockState, ListedUnits, bits};
 use super::{CLEAN, IN_LOG, Index, JournalPage, NO_SLOT, PackedUnit};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use xsan_protocol::disk::block_record::NO_CAPACITY;
-use xsan_protocol::disk::changes::change_bytes;
-use xsan_protocol::ids::{GroupId, Layer};
-use xsan_protocol::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
+use xsan_formats::disk::block_record::NO_CAPACITY;
+use xsan_formats::disk::changes::change_bytes;
+use xsan_formats::ids::{GroupId, Layer};
+use xsan_formats::units::{PAGES_PER_UNIT, UNITS_PER_BLOCK};
 
 use super::{Block, CLEAN, GroupUsage, IN_LOG, Index, NO_SLOT, Snapshot};
 

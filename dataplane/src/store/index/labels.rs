@@ -11,11 +11,11 @@
 //! - A cell has pages exactly if a label names it.
 //! - The cell of a fragment depends only on the labels before. So replay chooses the same one.
 
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::disk::block_record::UnitRecord;
-use xsan_protocol::ids::{Epoch, Seq, Version};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::disk::block_record::UnitRecord;
+use xsan_formats::ids::{Epoch, Seq, Version};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
 
 use super::state::ListedUnits;
 use super::{Block, Change, Index};

@@ -7,10 +7,10 @@
 //! - A unit with a bit in `Unit::packed` has an extent. The extents of other units are dead.
 //! - `Packed::space` has every capacity unit that a live extent or the block's record on disk names.
 
-use xsan_protocol::disk::block_record::{NO_CAPACITY, Packing, UnitRecord};
-use xsan_protocol::ids::{BlockKey, GroupId};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::PAGES_PER_UNIT;
+use xsan_formats::disk::block_record::{NO_CAPACITY, Packing, UnitRecord};
+use xsan_formats::ids::{BlockKey, GroupId};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::PAGES_PER_UNIT;
 
 use super::{Block, Index};
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY};
-use xsan_protocol::disk::changes::BlockChange;
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
+use xsan_formats::disk::block_record::{BlockRecord, NO_CAPACITY};
+use xsan_formats::disk::changes::BlockChange;
+use xsan_formats::ids::{BlockKey, GroupId, Version};
 
 use super::{IN_LOG, Index, NO_SLOT, NewestPositions, Unit, bits};
 

@@ -2,9 +2,9 @@
 //!
 //! It lists only the units that the record needs. Most cycles have one page in each of many full blocks.
 
-use xsan_protocol::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
-use xsan_protocol::ids::{BlockKey, GroupId, Version};
-use xsan_protocol::units::PAGES_PER_UNIT;
+use xsan_formats::disk::block_record::{BlockRecord, NO_CAPACITY, UnitRecord};
+use xsan_formats::ids::{BlockKey, GroupId, Version};
+use xsan_formats::units::PAGES_PER_UNIT;
 
 use super::JournalPage;
 

@@ -1,7 +1,7 @@
 //! Each test breaks one relation in a sound store, and expects the check to name it.
 
-use xsan_protocol::ids::{GroupId, PoolId, Seq};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{GroupId, PoolId, Seq};
+use xsan_formats::units::PageRange;
 
 use crate::store::Store;
 use crate::store::operations::DeviceOperation;

@@ -1,6 +1,6 @@
 //! Checks the invariants of the journal, for `store::invariants`.
 
-use xsan_protocol::ids::{BlockKey, GroupId};
+use xsan_formats::ids::{BlockKey, GroupId};
 
 use super::{BATCHES_MAX, BatchRecord, Item, Journal};
 use crate::store::Record;

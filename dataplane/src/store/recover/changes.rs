@@ -6,10 +6,10 @@
 
 use std::hint::black_box;
 
-use xsan_protocol::disk::block_record::SLOT_SIZE;
-use xsan_protocol::disk::changes::{self, BlockChange, CHUNK_BYTES_MAX, ChunkHeader};
-use xsan_protocol::disk::checkpoint::ChangeLogMark;
-use xsan_protocol::units::PAGE_SIZE;
+use xsan_formats::disk::block_record::SLOT_SIZE;
+use xsan_formats::disk::changes::{self, BlockChange, CHUNK_BYTES_MAX, ChunkHeader};
+use xsan_formats::disk::checkpoint::ChangeLogMark;
+use xsan_formats::units::PAGE_SIZE;
 
 use super::{OpenError, Recovery, read_again};
 use crate::disk::buffers::BufferMut;

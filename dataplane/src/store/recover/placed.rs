@@ -3,9 +3,9 @@
 //! During replay a unit of placed data may belong to several records in turn, because units are reused.
 //! So units are taken only when replay has ended.
 
-use xsan_protocol::disk::journal::BatchHead;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::disk::journal::BatchHead;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::UNIT_SIZE;
 
 use super::replay::replay_buffer;
 use super::{Recovery, read_again};

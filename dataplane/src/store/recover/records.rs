@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE, SLOT_SIZE};
-use xsan_protocol::disk::summary::{HEAD_SIZE_MAX, Head, SHEET_SIZE, SLOTS_PER_SHEET, Sheet};
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::disk::block_record::{BlockRecord, RECORD_SIZE, SLOT_SIZE};
+use xsan_formats::disk::summary::{HEAD_SIZE_MAX, Head, SHEET_SIZE, SLOTS_PER_SHEET, Sheet};
+use xsan_formats::mutation::Mutation;
 
 use super::{COUNTER_MAX, OpenError, READ_BYTES, Recovery, read_again, read_around};
 

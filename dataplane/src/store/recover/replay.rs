@@ -27,10 +27,10 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use xsan_protocol::disk::journal::{self, BatchHead, BatchHeader, Descriptor, HEAD_BYTES_MAX, Kind};
-use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, UNIT_SIZE};
+use xsan_formats::disk::journal::{self, BatchHead, BatchHeader, Descriptor, HEAD_BYTES_MAX, Kind};
+use xsan_formats::ids::{GroupId, Seq};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE};
 
 use super::{OpenError, READ_BYTES, Recovery, read_again, read_around};
 use crate::disk::buffers::{Buffer, BufferMut, BufferPool};

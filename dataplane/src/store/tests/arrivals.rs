@@ -1,8 +1,8 @@
 //! Tests of copied units: they are packed at once, and the store says when copies must wait.
 
-use xsan_protocol::ids::{Seq, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PageRange, UNIT_SIZE};
+use xsan_formats::ids::{Seq, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PageRange, UNIT_SIZE};
 
 use super::cold::{FRAGMENTS, GROUP, checked_fragment, entry, fragment};
 use super::rig::{Features, Rig, data, key, version};

@@ -1,7 +1,7 @@
 //! Tests of single functions of the store.
 
-use xsan_protocol::ids::{GroupId, Seq, Version};
-use xsan_protocol::units::{PAGES_PER_BLOCK, PageRange};
+use xsan_formats::ids::{GroupId, Seq, Version};
+use xsan_formats::units::{PAGES_PER_BLOCK, PageRange};
 
 use super::rig::{Rig, data, key, pool, version};
 use crate::io::Device;
@@ -595,7 +595,7 @@ fn a_store_opens_with_one_damaged_superblock() {
 /// Regression: each group that a store ever had kept its row in the checkpoint, and one too many aborted the process.
 #[test]
 fn a_group_beyond_the_rows_of_a_checkpoint_waits_until_another_is_emptied() {
-    use xsan_protocol::disk::checkpoint::GROUPS_MAX;
+    use xsan_formats::disk::checkpoint::GROUPS_MAX;
     let mut rig = Rig::new(6, false);
     let reset = |rig: &mut Rig, group: usize, last| {
         rig.store

@@ -1,8 +1,8 @@
 //! Stubs and fragments in a store: their versions, their space, and their memory.
 
-use xsan_protocol::cold::{ErasureCode, FragmentGroup, Stub};
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::cold::{ErasureCode, FragmentGroup, Stub};
+use xsan_formats::ids::{BlockKey, GroupId, Seq, Version};
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use super::rig::{Features, Rig, data, has_content, key, pool, version};
 use crate::store::{Entry, PageData, Record, StoreError, StoreEvent, StoreView};

@@ -3,9 +3,9 @@
 //! Recovery drops such a block. It once kept the units that it had taken for the block before the contradiction.
 //! They had no owner, and were lost until the next start.
 
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE};
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::disk::block_record::{BlockRecord, RECORD_SIZE};
+use xsan_formats::ids::GroupId;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::rig::{Rig, key};
 use crate::io::Device;

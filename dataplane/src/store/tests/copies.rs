@@ -1,8 +1,8 @@
 //! Tests of the read cache and of readahead. They count the reads that reach the capacity device.
 
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::ids::GroupId;
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use super::rig::{Features, Rig, key, pool};
 use crate::store::{ReadError, StoreEvent};

@@ -19,9 +19,9 @@
 
 mod cold;
 
-use xsan_protocol::ids::{GroupId, Seq, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::ids::{GroupId, Seq, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::model::{Event, KEYS, Model, PAGES, key};
 use super::rig::{self, Features, Rig, data, version};
@@ -629,7 +629,7 @@ fn the_layers_fill_more_than_a_lap_of_the_change_log() {
 #[cfg(feature = "mutations")]
 #[test]
 fn injected_bugs_are_found() {
-    use xsan_protocol::mutation::Mutation;
+    use xsan_formats::mutation::Mutation;
     let bugs: Vec<_> = Mutation::ALL.iter().filter(|mutation| mutation.needs_every_crash()).collect();
     assert!(!bugs.is_empty());
     // The run must pass without the injected bugs.

@@ -1,12 +1,12 @@
 //! Tests of flipped bits and unreadable sectors: the store must detect and repair them.
 
-use xsan_protocol::disk::COUNTER_END;
-use xsan_protocol::disk::block_record::{BlockRecord, RECORD_SIZE};
-use xsan_protocol::disk::checkpoint::{self, Checkpoint};
-use xsan_protocol::disk::superblock::{self, Superblock};
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::disk::COUNTER_END;
+use xsan_formats::disk::block_record::{BlockRecord, RECORD_SIZE};
+use xsan_formats::disk::checkpoint::{self, Checkpoint};
+use xsan_formats::disk::superblock::{self, Superblock};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{GroupId, Seq};
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{JOURNAL_BYTES, Rig, data, key, open, page_bytes, pool, version};
 use crate::io::Device;

@@ -1,8 +1,8 @@
 //! Tests of a store on a device that was enlarged.
 
-use xsan_protocol::disk::superblock::{OFFSETS, Superblock};
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::units::PageRange;
+use xsan_formats::disk::superblock::{OFFSETS, Superblock};
+use xsan_formats::ids::GroupId;
+use xsan_formats::units::PageRange;
 
 use super::rig::{DEVICE_BYTES, Rig, format, key, open, pool};
 use crate::io::Device;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, Seq, Version};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{BlockKey, GroupId, Layer, Seq, Version};
+use xsan_formats::units::PageRange;
 
 use super::rig::{self, Rig, data, has_content};
 use crate::store::{Entry, GroupTail, ReadError, StoreView};

@@ -1,7 +1,7 @@
 //! The pace of destage under writes that never pause.
 
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::ids::GroupId;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{Features, Rig, key};
 

@@ -1,9 +1,9 @@
 //! Tests of packed units: their space, overwrites, damage, and the discard of freed capacity.
 
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{GroupId, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{GroupId, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE};
 
 use super::rig::{Features, Rig, data, key, pool, version};
 use crate::store::{Entry, LineagePolicy, PageData, ReadError, Record, StoreError, StoreEvent, StoreView};

@@ -1,10 +1,10 @@
 //! Checksums that are not in memory, and the summary: their cost, and damage to records, sheets and heads.
 
-use xsan_protocol::disk::block_record::RECORD_SIZE;
-use xsan_protocol::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE};
-use xsan_protocol::ids::GroupId;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::disk::block_record::RECORD_SIZE;
+use xsan_formats::disk::summary::{HEAD_SIZE_MAX, SHEET_SIZE};
+use xsan_formats::ids::GroupId;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{self, Features, Rig, data, key};
 use crate::io::Device;

@@ -1,7 +1,7 @@
 //! Tests of data that is written to capacity units at once.
 
-use xsan_protocol::ids::{GroupId, Seq, Version};
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange, UNIT_SIZE};
+use xsan_formats::ids::{GroupId, Seq, Version};
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::rig::{Rig, key, version};
 use crate::io::Device;

@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use xsan_protocol::ids::{BlockKey, Epoch, GroupId, Layer, Seq, Version};
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{BlockKey, Epoch, GroupId, Layer, Seq, Version};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::PageRange;
 
 use super::model::{Event, GROUPS, KEYS, Model, PAGES, key};
 use super::rig::{CLIENT, Features, Rig, data, pool};

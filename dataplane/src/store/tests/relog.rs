@@ -1,8 +1,8 @@
 //! Tests of entries that wait for their acknowledgement while the journal is reused.
 
-use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::ids::{GroupId, Seq};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{JOURNAL_BYTES, Rig, key, open, version};
 use crate::store::reserve::Reservations;

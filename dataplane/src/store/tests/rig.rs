@@ -2,13 +2,13 @@
 //!
 //! It checks the invariants of the store after each turn and each completion.
 
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::disk::superblock::Extent;
-use xsan_protocol::ids::{
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::disk::superblock::Extent;
+use xsan_formats::ids::{
     BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, StoreId, Version, VolumeHandle,
 };
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::policy::Compression;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use crate::disk::buffers::BufferPool;
 use crate::io::{Device, DeviceRole, DiskAction};

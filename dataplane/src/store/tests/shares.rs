@@ -1,8 +1,8 @@
 //! Tests of priorities, with clients that always have work.
 
-use xsan_protocol::ids::{BlockKey, GroupId, Layer, VolumeHandle};
-use xsan_protocol::policy::Priority;
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::ids::{BlockKey, GroupId, Layer, VolumeHandle};
+use xsan_formats::policy::Priority;
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::rig::{Features, Rig, key, pool};
 use crate::store::{LineagePolicy, StoreEvent, StoreView};

@@ -1,7 +1,7 @@
 //! Tests of small blocks, whose state is only in the change log.
 
-use xsan_protocol::ids::{GroupId, Seq};
-use xsan_protocol::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
+use xsan_formats::ids::{GroupId, Seq};
+use xsan_formats::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
 use super::rig::{Rig, key};
 use crate::store::change_log::SMALL_UNITS_MAX;

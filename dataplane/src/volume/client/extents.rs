@@ -1,8 +1,8 @@
 //! Block status: which ranges of a volume hold data, or differ from a snapshot.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::VolumeHandle;
-use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
+use xsan_formats::error::Code;
+use xsan_formats::ids::VolumeHandle;
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
 
 use super::{Context, PARTS_MAX, VolumeClient};
 use crate::replication::Reply;

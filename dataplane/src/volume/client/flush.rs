@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
-use xsan_protocol::map::{ClusterMap, Durability, Pool};
+use xsan_formats::error::Code;
+use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
+use xsan_formats::map::{ClusterMap, Durability, Pool};
 
 use super::{BACKOFF, Context, VolumeClient};
 use crate::disk::runtime::spawn;

@@ -8,10 +8,10 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{BlockIndex, BlockKey, GroupId, VolumeHandle};
-use xsan_protocol::units::BLOCK_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, VolumeHandle};
+use xsan_formats::units::BLOCK_SIZE;
 
 use super::{BACKOFF, Context, PARTS_MAX, VolumeClient};
 use crate::disk::runtime::spawn;

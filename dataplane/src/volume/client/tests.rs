@@ -1,8 +1,8 @@
 use std::cell::RefCell;
 
-use xsan_protocol::ids::{BootId, Incarnation, Lineage, MapVersion, StoreId};
-use xsan_protocol::map::{Group, Limits, Member, Pool, Store};
-use xsan_protocol::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
+use xsan_formats::ids::{BootId, Incarnation, Lineage, MapVersion, StoreId};
+use xsan_formats::map::{Group, Limits, Member, Pool, Store};
+use xsan_formats::units::{BLOCK_SIZE, PAGES_PER_BLOCK};
 
 use super::*;
 use crate::disk::driver::Driver;
@@ -638,7 +638,7 @@ fn groups_list_blocks_only_from_feature_level_five_on_and_not_during_a_move() {
             if let Some(answer) = answer {
                 rig.until_sent(1).await;
                 let number = rig.transport.sent.borrow()[0];
-                let list = |index| Reply::Blocks(vec![xsan_protocol::ids::BlockIndex(index)]);
+                let list = |index| Reply::Blocks(vec![xsan_formats::ids::BlockIndex(index)]);
                 rig.pending
                     .complete(number, answer.map(|index| Answer::Reply(list(index), Served::default())));
             }

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use xsan_protocol::ids::{PoolId, VolumeId};
+use xsan_formats::ids::{PoolId, VolumeId};
 
 use super::*;
 use crate::volume::ledger::{DirtyVolumes, Ledger};

@@ -1,5 +1,5 @@
 use proptest::prelude::*;
-use xsan_protocol::limits::FRAME_DATA_MAX;
+use xsan_formats::limits::FRAME_DATA_MAX;
 
 use super::*;
 use crate::disk::buffers::BufferPool;

@@ -1,5 +1,5 @@
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage};
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage};
 
 use super::*;
 use crate::replication::{Origin, Served};

@@ -4,7 +4,7 @@
 //! A deleted content becomes garbage, because gateways may still read it.
 //! Its extents become dirty once every session has confirmed the deletion, and none has pinned the content.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, GARBAGE, USERS};

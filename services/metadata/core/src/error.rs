@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::proto::{Refusal, Reply, reply};
 

@@ -19,7 +19,7 @@ pub(crate) mod reclaim;
 
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::error::{Fault, Stop};
 use crate::keys;

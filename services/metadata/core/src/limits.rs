@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The milliseconds of a day.
 pub const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The unit of extents, in bytes.
-pub const PAGE: u64 = xsan_protocol::units::PAGE_SIZE as u64;
+pub const PAGE: u64 = xsan_formats::units::PAGE_SIZE as u64;
 /// A put of up to this many bytes is stored in the database.
 pub const INLINE_BYTES_MAX: usize = 4096;
 /// A content of this size gets its extents only from free ranges of this size. That bounds the number of extents of a part.

@@ -11,8 +11,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message;
-use xsan_protocol::checksum::crc64;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::checksum::crc64;
+use xsan_formats::mutation::Mutation;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 

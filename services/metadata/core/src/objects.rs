@@ -12,10 +12,10 @@ mod uploads;
 mod values;
 
 use prost::Message;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::objects::key_problem;
-use xsan_protocol::proto::Clocks;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::objects::key_problem;
+use xsan_formats::proto::Clocks;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, BUCKETS, Named};

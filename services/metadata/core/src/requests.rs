@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::error::{Fault, Stop};
 use crate::objects::{self, Cluster, Origin, notices};

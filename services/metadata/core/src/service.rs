@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto::{Clocks, ObjectStore, StoreKind};
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::proto::{Clocks, ObjectStore, StoreKind};
 
 use crate::error::{Fault, Stop};
 use crate::keys::Key;

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::error::Code;
+use xsan_formats::mutation::Mutation;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};

@@ -14,10 +14,10 @@
 
 use std::ops::Range;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::VOLUME_BYTES_MAX;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::units::UNIT_SIZE;
+use xsan_formats::error::Code;
+use xsan_formats::limits::VOLUME_BYTES_MAX;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::units::UNIT_SIZE;
 
 use crate::error::{Fault, Stop};
 use crate::keys::{self, DIRTY, FREE_LARGE, FREE_SMALL, SPACE_END};

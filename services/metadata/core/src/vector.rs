@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use xsan_protocol::limits::{NODES_MAX, SIBLINGS_MAX};
+use xsan_formats::limits::{NODES_MAX, SIBLINGS_MAX};
 
 use crate::proto::{Dot, Entry, Seen, Value};
 

@@ -11,7 +11,8 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_meta_core::proto::stores_client::StoresClient;
 use xsan_meta_core::proto::{Appointed, Locate, Reply, Request, TaggedReply, TaggedRequest};
 use xsan_protocol::limits::API_MESSAGE_MAX;
-use xsan_trust::{Dialer, Trust};
+use xsan_rpc::Dialer;
+use xsan_trust::Trust;
 
 use crate::lock;
 

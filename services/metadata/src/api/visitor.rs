@@ -6,7 +6,7 @@ use tonic::{Request, Status};
 use xsan_meta_core::proto::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::Rights;
-use xsan_trust::Admission;
+use xsan_rpc::Admission;
 use xsan_trust::audit::Audit;
 
 #[derive(Clone)]

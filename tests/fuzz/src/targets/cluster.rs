@@ -18,8 +18,8 @@ use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::image::Key;
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::state::{ClusterState, Departure};
-use xsan_controlplane::event_file;
-use xsan_controlplane::events::{EVENTS_MAX, EventLog};
+use xsan_control_runtime::event_file;
+use xsan_control_runtime::events::{EVENTS_MAX, EventLog};
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::cold::Keeper;
 use xsan_protocol::error::Code;
@@ -28,8 +28,7 @@ use xsan_protocol::ids::{
     BlockIndex, BootId, GroupId, Incarnation, NodeId, PoolId, ShardIndex, StoreId, VolumeId,
 };
 use xsan_protocol::map::{ClusterMap, DamagedStore, DataProcess, Durability, Group, Member, Store};
-use xsan_protocol::proto;
-use xsan_protocol::proto::LockAction;
+use xsan_protocol::proto::{self, LockAction};
 
 use super::catalog;
 use crate::measure::Bound;

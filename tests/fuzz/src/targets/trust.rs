@@ -24,9 +24,10 @@ use tonic::codegen::Bytes;
 use xsan_dataplane::net::handshake::Handshake;
 use xsan_dataplane::net::stream;
 use xsan_protocol::proto::{Pass, PassClaims, Rights};
+use xsan_rpc::Dialer;
 use xsan_trust::seal::Seals;
 use xsan_trust::token::Token;
-use xsan_trust::{Dialer, Key, Proof, certificates, is_fingerprint, pass, ticket, tls};
+use xsan_trust::{Key, Proof, certificates, is_fingerprint, pass, ticket, tls};
 
 use crate::measure::Bound;
 use crate::target::{Form, Target, Verdict, no_checksum};
@@ -153,7 +154,7 @@ fn check_ticket(bytes: &[u8]) -> anyhow::Result<Verdict> {
         let (now, year) = (SystemTime::now(), Duration::from_secs(365 * 86_400));
         let authority = certificates::authority(&KEY, None, now).certificate;
         let dialer = Dialer::with_key(&KEY, None, &authority).expect("it is a certificate");
-        ticket::issue(&dialer, now + year).expect("the dialer has a key").text
+        dialer.ticket(now + year).expect("the dialer has a key").text
     });
     let (now, changed) = (SystemTime::now(), [VALID.as_bytes(), bytes].concat());
     let [alone, proof] =
@@ -189,7 +190,7 @@ fn check_seal(bytes: &[u8]) -> anyhow::Result<Verdict> {
 /// tonic must get the bytes unchanged, and only if they are as many as their prefix announces.
 fn check_stranger(bytes: &[u8]) -> anyhow::Result<Verdict> {
     let read = async {
-        let body = xsan_trust::read_short(Body::new(Full::new(Bytes::copy_from_slice(bytes)))).await?;
+        let body = xsan_rpc::read_short(Body::new(Full::new(Bytes::copy_from_slice(bytes)))).await?;
         Some(body.collect().await.map(Collected::to_bytes))
     };
     let passed = BOUND.enforce(bytes.len(), || read.now_or_never())?.context("the whole body is there")?;

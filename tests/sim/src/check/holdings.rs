@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_protocol::ids::{BlockKey, GroupId, Seq, Version};
+use xsan_formats::ids::{BlockKey, GroupId, Seq, Version};
 
 /// The name of a stub and of its fragments: block, unit, and the version of the write.
 pub type Name = (BlockKey, u8, Version);
@@ -72,7 +72,7 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::Epoch;
+    use xsan_formats::ids::Epoch;
 
     use super::*;
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use xsan_dataplane::testing::Span;
-use xsan_protocol::ids::VolumeHandle;
+use xsan_formats::ids::VolumeHandle;
 
 use super::{SECTORS_PER_PAGE, Sector};
 use crate::plan::Plan;

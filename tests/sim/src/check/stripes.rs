@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::{FragmentGroup, Stub};
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::map::{ClusterMap, Group};
-use xsan_protocol::units::{PAGE_SIZE, PageRange};
+use xsan_formats::cold::{FragmentGroup, Stub};
+use xsan_formats::ids::NodeId;
+use xsan_formats::map::{ClusterMap, Group};
+use xsan_formats::units::{PAGE_SIZE, PageRange};
 
 use super::StoreContent;
 use super::holdings::Name;
 
 /// The bytes of the fragments in one store, by the number of their [`FragmentGroup`].
-pub type Fragments = BTreeMap<(xsan_protocol::ids::GroupId, Name), Vec<u8>>;
+pub type Fragments = BTreeMap<(xsan_formats::ids::GroupId, Name), Vec<u8>>;
 
 /// The product in GF(2^8) with the polynomial 0x11d.
 fn multiply(a: u8, b: u8) -> u8 {

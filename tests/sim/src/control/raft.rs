@@ -13,8 +13,8 @@ use xsan_control_core::links::contacts::Standing;
 use xsan_control_core::state::Departure;
 use xsan_control_core::state::command::{Command, RemoveNode};
 use xsan_control_core::voters::{self, Members};
-use xsan_protocol::ids::{GroupId, NodeId, Seq, VolumeId};
-use xsan_protocol::proto::PortKind;
+use xsan_formats::ids::{GroupId, NodeId, Seq, VolumeId};
+use xsan_formats::proto::PortKind;
 
 use super::{Leader, RAFT_BEAT, timing};
 use crate::plan::{MS, US};

@@ -4,7 +4,7 @@
 //! Once an open was granted, no request with a token that had ended before it may take effect.
 
 use xsan_control_core::state::command::{Command, Detach, Open};
-use xsan_protocol::ids::{FencingToken, MapVersion, VolumeHandle, VolumeId};
+use xsan_formats::ids::{FencingToken, MapVersion, VolumeHandle, VolumeId};
 
 use crate::plan::{MS, SECOND};
 use crate::world::World;

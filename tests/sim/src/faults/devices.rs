@@ -4,7 +4,7 @@
 
 use xsan_dataplane::io::DeviceRole;
 use xsan_dataplane::store::StoreView;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT};
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT};
 
 use crate::plan::{MS, SECOND};
 use crate::workload::key;

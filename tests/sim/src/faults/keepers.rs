@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use xsan_control_core::state::command::{Command, KeeperChange};
 use xsan_dataplane::net::frame::{Frame, Meta};
 use xsan_dataplane::replication::{Origin, ScrubOrder};
-use xsan_protocol::cold::Keeper;
-use xsan_protocol::ids::BlockIndex;
-use xsan_protocol::map::{Group, Node};
-use xsan_protocol::wire::header::Opcode;
+use xsan_formats::cold::Keeper;
+use xsan_formats::ids::BlockIndex;
+use xsan_formats::map::{Group, Node};
+use xsan_formats::wire::header::Opcode;
 
 use crate::links::host_of;
 use crate::plan::{MS, SECOND};

@@ -4,10 +4,10 @@
 //! Once a gateway may use a path, no write of an earlier path of that host may take effect.
 
 use xsan_control_core::state::command::{AddNvmeHost, Command, ExportVolume, ReportNvme};
-use xsan_protocol::ids::{FencingToken, MapVersion};
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::proto::nvme_report::Open;
-use xsan_protocol::proto::{NvmeExport, NvmeHost, NvmeReport};
+use xsan_formats::ids::{FencingToken, MapVersion};
+use xsan_formats::map::ClusterMap;
+use xsan_formats::proto::nvme_report::Open;
+use xsan_formats::proto::{NvmeExport, NvmeHost, NvmeReport};
 
 use super::attach::VOLUME;
 use crate::plan::{MS, PATH_SEEDS};

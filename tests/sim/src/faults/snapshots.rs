@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots};
 use xsan_dataplane::replication::GroupOperation;
-use xsan_protocol::ids::{VolumeHandle, VolumeId};
-use xsan_protocol::units::PageRange;
+use xsan_formats::ids::{VolumeHandle, VolumeId};
+use xsan_formats::units::PageRange;
 
 use crate::plan::SECOND;
 use crate::workload::key;

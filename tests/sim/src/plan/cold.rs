@@ -3,7 +3,7 @@
 //! Such a run is short and has few writes, so that units cool between them. It keeps the faults of the ordinary plan.
 
 use xsan_dataplane::testing::Random;
-use xsan_protocol::cold::ErasureCode;
+use xsan_formats::cold::ErasureCode;
 
 use super::{BLOCKS_PER_DEVICE_FULL, BlackoutAt, MS, OUT_MIN, Plan, SECOND};
 

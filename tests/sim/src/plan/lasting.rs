@@ -1,7 +1,7 @@
 //! The plans of the liveness mode: one fault of the network that stays, and the clients that must finish in spite of it.
 
 use xsan_dataplane::testing::Random;
-use xsan_protocol::proto::PortKind;
+use xsan_formats::proto::PortKind;
 
 use super::{BlackoutAt, DEVICE_BYTES, MS, Plan, SECOND, Weights};
 

@@ -1,8 +1,8 @@
 //! The operations of clients in runs with cold data.
 
 use xsan_dataplane::replication::GroupOperation;
-use xsan_protocol::ids::BlockIndex;
-use xsan_protocol::units::{PAGES_PER_UNIT, PageRange};
+use xsan_formats::ids::BlockIndex;
+use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::key;
 use crate::plan::MS;

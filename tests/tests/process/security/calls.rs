@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::tokio_stream;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
-use xsan_trust::calls::{RULES, Rule};
+use xsan_rpc::calls::{RULES, Rule};
 
 const NESTING_MAX: usize = 3;
 
@@ -148,10 +148,10 @@ impl Decoder for Raw {
 fn every_call_has_one_role() {
     let calls = Schema::read().calls;
     let without = Vec::from_iter(calls.iter().map(|call| &call.path).filter(|path| Rule::of(path).is_none()));
-    assert!(without.is_empty(), "add these to common/trust/src/calls.rs: {without:?}");
+    assert!(without.is_empty(), "add these to common/rpc/src/calls.rs: {without:?}");
     assert_eq!(
         calls.len(),
         RULES.len(),
-        "common/trust/src/calls.rs has a call twice, or one that does not exist"
+        "common/rpc/src/calls.rs has a call twice, or one that does not exist"
     );
 }

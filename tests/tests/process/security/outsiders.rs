@@ -6,11 +6,12 @@ use std::path::PathBuf;
 
 use tonic::Code::{Internal, PermissionDenied, Unauthenticated, Unimplemented};
 use tonic::transport::{Channel, Endpoint};
+use xsan_rpc::Dialer;
 use xsan_tests::cluster::node::Security;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::objects;
 use xsan_tests::support::wait::{Look, until};
-use xsan_trust::{Dialer, Directory, Key};
+use xsan_trust::{Directory, Key};
 
 use super::calls::Schema;
 use super::sockets::{self, Caller, Reach, S3Key};

@@ -18,13 +18,14 @@ use xsan_protocol::nvme::{self, DISCOVERY_NQN};
 use xsan_protocol::proto::raft_client::RaftClient;
 use xsan_protocol::proto::{Heartbeat, Removed, heartbeat};
 use xsan_protocol::wire::header::{HEADER_SIZE, Header};
+use xsan_rpc::Dialer;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::faults::garbage::hello;
 use xsan_tests::load::nvme::{Identity, Queue, status, status_of};
 use xsan_tests::load::{nbd, objects};
 use xsan_tests::support::tools::run;
 use xsan_trust::seal::Seals;
-use xsan_trust::{Dialer, Directory, tls};
+use xsan_trust::{Directory, tls};
 
 use super::outsiders::{DATA, NAME, NQN};
 use super::{S3_PORT, ask_as, wait_listens};

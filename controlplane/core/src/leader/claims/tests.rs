@@ -1,7 +1,7 @@
 use std::time::Duration;
 
-use xsan_protocol::ids::{Incarnation, MapVersion};
-use xsan_protocol::map::Access;
+use xsan_formats::ids::{Incarnation, MapVersion};
+use xsan_formats::map::Access;
 
 use super::*;
 use crate::lease::Beat;
@@ -163,7 +163,7 @@ fn an_open_of_a_dead_process_ends() {
     (1..=3).for_each(|node| rig.beat(100, node));
     rig.open(2, "db");
     let (process, replaces) =
-        (sample::process(xsan_protocol::ids::StoreId(7), Incarnation(77)), rig.state.registered(NodeId(2)));
+        (sample::process(xsan_formats::ids::StoreId(7), Incarnation(77)), rig.state.registered(NodeId(2)));
     let started = Command::DataStarted(DataStarted {
         node: 2,
         process: Some((&process).into()),

@@ -1,7 +1,7 @@
 //! When a pool gets more groups, and when its volumes follow.
 
-use xsan_protocol::map::MoveStage;
-use xsan_protocol::proto::command::CancelMove;
+use xsan_formats::map::MoveStage;
+use xsan_formats::proto::command::CancelMove;
 
 use super::*;
 use crate::placement::usage::StoreSpace;

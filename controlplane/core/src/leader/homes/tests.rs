@@ -1,6 +1,6 @@
 //! When a home follows its writers.
 
-use xsan_protocol::ids::{NodeId, StoreId};
+use xsan_formats::ids::{NodeId, StoreId};
 
 use super::*;
 use crate::placement::usage::StoreSpace;

@@ -1,4 +1,4 @@
-use xsan_protocol::proto::{LockAction, LockFileRequest};
+use xsan_formats::proto::{LockAction, LockFileRequest};
 
 use super::*;
 use crate::lease::Beat;

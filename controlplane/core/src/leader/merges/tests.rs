@@ -1,5 +1,5 @@
-use xsan_protocol::ids::{Layer, VolumeId};
-use xsan_protocol::map::Volume;
+use xsan_formats::ids::{Layer, VolumeId};
+use xsan_formats::map::Volume;
 
 use super::*;
 use crate::sample;

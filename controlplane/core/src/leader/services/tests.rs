@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use xsan_protocol::proto::RemoveBucketRequest;
+use xsan_formats::proto::RemoveBucketRequest;
 
 use super::*;
 use crate::lease::Beat;

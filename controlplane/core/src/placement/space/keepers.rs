@@ -21,8 +21,8 @@ mod positions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use xsan_protocol::cold::Keeper;
-use xsan_protocol::ids::GroupId;
+use xsan_formats::cold::Keeper;
+use xsan_formats::ids::GroupId;
 
 use super::layout::{Access, Layout, RETURN_PERCENT};
 use super::{PlanInput, Shortage};

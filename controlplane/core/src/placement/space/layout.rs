@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::ids::{GroupId, NodeId, StoreId};
-use xsan_protocol::limits::{STORE_GROUPS_MAX, STORE_HOME_GROUPS_MAX};
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::placement::{Domain, Replica};
-use xsan_protocol::policy::{Media, Spread};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::ids::{GroupId, NodeId, StoreId};
+use xsan_formats::limits::{STORE_GROUPS_MAX, STORE_HOME_GROUPS_MAX};
+use xsan_formats::mutation::Mutation;
+use xsan_formats::placement::{Domain, Replica};
+use xsan_formats::policy::{Media, Spread};
 
 use super::PlanInput;
 use crate::lease::Health;

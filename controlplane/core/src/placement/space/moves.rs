@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::policy::Media;
+use xsan_formats::ids::NodeId;
+use xsan_formats::policy::Media;
 
 use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState};
 use crate::placement::balance::MOVES_MAX;

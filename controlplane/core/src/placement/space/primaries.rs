@@ -3,11 +3,11 @@
 //! The present primary stays preferred, unless another one evens out the number of primaries per node.
 //! A group prefers its home whenever that can lead. It then does not count for the other groups.
 //!
-//! Source: the limit on primaries is that of `xsan_protocol::placement`.
+//! Source: the limit on primaries is that of `xsan_formats::placement`.
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 use super::PlanInput;
 use super::layout::{Group, Layout, ReplicaState};

@@ -1,7 +1,7 @@
 //! Planning by free space: nodes die, return and join while their stores are nearly full.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::StoreId;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::StoreId;
 
 use super::*;
 use crate::placement::balance::MOVES_MAX;

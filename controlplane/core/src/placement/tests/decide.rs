@@ -1,6 +1,6 @@
 //! The cases of `decide`, one per test, and balance.
 
-use xsan_protocol::feature::FeatureLevel;
+use xsan_formats::feature::FeatureLevel;
 
 use super::*;
 

@@ -4,10 +4,10 @@
 //!
 //! Invariant: no two claims have the same volume, node and owner. A claim may outlive its volume and its node.
 
-use xsan_protocol::ids::{Incarnation, MapVersion, NodeId, VolumeId};
-use xsan_protocol::limits::CLAIMS_MAX;
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::proto;
+use xsan_formats::ids::{Incarnation, MapVersion, NodeId, VolumeId};
+use xsan_formats::limits::CLAIMS_MAX;
+use xsan_formats::map::ClusterMap;
+use xsan_formats::proto;
 
 use crate::state::error::StateError;
 use crate::state::image::Key;

@@ -1,4 +1,4 @@
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::super::command::{
     Attach, Command, Detach, EndOpen, EndSnapshot, Fence, NewSnapshots, Open, SetAccess, TakeOver,

@@ -1,4 +1,4 @@
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::*;
 use crate::sample;

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{FencingToken, NodeId, VolumeId};
-use xsan_protocol::map::{ClusterMap, Volume};
-use xsan_protocol::proto::volume_client::Standing;
-use xsan_protocol::proto::{OutdatedClient, VolumeClient};
+use xsan_formats::ids::{FencingToken, NodeId, VolumeId};
+use xsan_formats::map::{ClusterMap, Volume};
+use xsan_formats::proto::volume_client::Standing;
+use xsan_formats::proto::{OutdatedClient, VolumeClient};
 
 use crate::state::Touched;
 use crate::state::command::ClientOfVolume;

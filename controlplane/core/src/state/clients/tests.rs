@@ -1,9 +1,9 @@
 //! After a restart of its node, the volume of an idle NBD client could be rolled back or deleted under it.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::map::Access;
-use xsan_protocol::proto::command::{BeginTask, ReportTask};
-use xsan_protocol::proto::{ReportTaskRequest, Task, TaskKind};
+use xsan_formats::error::Code;
+use xsan_formats::map::Access;
+use xsan_formats::proto::command::{BeginTask, ReportTask};
+use xsan_formats::proto::{ReportTaskRequest, Task, TaskKind};
 
 use super::*;
 use crate::sample;

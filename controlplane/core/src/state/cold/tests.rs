@@ -1,10 +1,10 @@
 //! Policies with codes and tiers, and the pools and times that volumes get from them.
 
-use xsan_protocol::cold::COLD_AFTER_MS_DEFAULT;
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::map::{Pool, Room};
-use xsan_protocol::policy::{Compression, Locality, Spread};
+use xsan_formats::cold::COLD_AFTER_MS_DEFAULT;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::map::{Pool, Room};
+use xsan_formats::policy::{Compression, Locality, Spread};
 
 use super::*;
 use crate::sample::{self, bulk};

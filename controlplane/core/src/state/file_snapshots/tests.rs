@@ -1,5 +1,5 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::{DeleteFileSystemRequest, PolicyChange, SnapshotRule, SnapshotRules};
+use xsan_formats::error::Code;
+use xsan_formats::proto::{DeleteFileSystemRequest, PolicyChange, SnapshotRule, SnapshotRules};
 
 use super::*;
 use crate::state::command::{Command, DeleteVolume, EndSnapshot, SetStorePolicy};

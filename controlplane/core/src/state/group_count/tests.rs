@@ -1,9 +1,9 @@
 //! The number of groups that a pool gets, and the commands that bring its volumes there.
 
-use xsan_protocol::ids::{BlockIndex, GroupId};
-use xsan_protocol::map::{MoveStage, Volume};
-use xsan_protocol::proto::command::{CancelMove, SetPolicy};
-use xsan_protocol::proto::{LimitsChange, PolicyChange};
+use xsan_formats::ids::{BlockIndex, GroupId};
+use xsan_formats::map::{MoveStage, Volume};
+use xsan_formats::proto::command::{CancelMove, SetPolicy};
+use xsan_formats::proto::{LimitsChange, PolicyChange};
 
 use super::*;
 use crate::sample::{self, large, new_volume};

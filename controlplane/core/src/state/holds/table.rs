@@ -6,10 +6,10 @@
 //! - No guest takes a hold beside that of another guest if one of them is exclusive, unless the volume is shared.
 //! - A lost hold never becomes valid again.
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::limits::HOLDS_MAX;
-use xsan_protocol::map::{Access, ClusterMap, Volume};
-use xsan_protocol::proto::{Hold, HoldMode, HoldOrigin};
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::limits::HOLDS_MAX;
+use xsan_formats::map::{Access, ClusterMap, Volume};
+use xsan_formats::proto::{Hold, HoldMode, HoldOrigin};
 
 use crate::state::Touched;
 use crate::state::error::StateError;

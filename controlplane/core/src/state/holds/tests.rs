@@ -1,7 +1,7 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::map::Access;
-use xsan_protocol::proto::HoldOrigin;
-use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
+use xsan_formats::error::Code;
+use xsan_formats::map::Access;
+use xsan_formats::proto::HoldOrigin;
+use xsan_formats::proto::command::{ClaimHolds, EndHold, TakeHold};
 
 use super::*;
 use crate::sample;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::map::Group;
-use xsan_protocol::policy::Media;
-use xsan_protocol::proto::PolicyChange;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::map::Group;
+use xsan_formats::policy::Media;
+use xsan_formats::proto::PolicyChange;
 
 use super::*;
 use crate::sample::{self, add_home_volume, close, open};

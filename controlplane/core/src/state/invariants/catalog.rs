@@ -1,8 +1,8 @@
 //! The invariants of object stores, file systems, buckets and access keys.
 
-use xsan_protocol::ids::{NodeId, VolumeId};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::{ObjectStore, StoreKind};
+use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::{ObjectStore, StoreKind};
 
 use super::{Checked, are_distinct, rules_of};
 use crate::state::ClusterState;

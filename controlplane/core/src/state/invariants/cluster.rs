@@ -1,8 +1,8 @@
 //! The invariants of nodes, pools and groups, and of the values that the map copies from the state.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{NodeId, PoolId};
-use xsan_protocol::map::{Group, Node, Pool};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{NodeId, PoolId};
+use xsan_formats::map::{Group, Node, Pool};
 
 use super::{Checked, are_distinct, rules_of};
 use crate::state::image::Key;

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::map::{ClusterMap, Group, Member, Volume};
-use xsan_protocol::proto::MapChange;
+use xsan_formats::map::{ClusterMap, Group, Member, Volume};
+use xsan_formats::proto::MapChange;
 
 use super::{Checked, rules_of};
 use crate::state::image::Key;

@@ -4,9 +4,9 @@ mod histories;
 
 use std::sync::Arc;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
-use xsan_protocol::proto::{self, FileLock, Hold, Task, TaskKind, VolumeClient};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Epoch, GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_formats::proto::{self, FileLock, Hold, Task, TaskKind, VolumeClient};
 
 use super::*;
 use crate::sample;

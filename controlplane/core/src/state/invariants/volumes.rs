@@ -1,8 +1,8 @@
 //! The invariants of volumes and snapshots, and of their layers and moves.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Layer, Lineage, VolumeId};
-use xsan_protocol::map::{ClusterMap, Limits, Move, MoveStage, Volume};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Layer, Lineage, VolumeId};
+use xsan_formats::map::{ClusterMap, Limits, Move, MoveStage, Volume};
 
 use super::{Checked, are_distinct, rules_of};
 use crate::state::ClusterState;

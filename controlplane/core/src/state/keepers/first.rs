@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::Keeper;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::limits::GROUPS_PER_POOL;
-use xsan_protocol::map::Pool;
-use xsan_protocol::placement::{Candidate, Domain, Replica, deal, hash};
+use xsan_formats::cold::Keeper;
+use xsan_formats::ids::NodeId;
+use xsan_formats::limits::GROUPS_PER_POOL;
+use xsan_formats::map::Pool;
+use xsan_formats::placement::{Candidate, Domain, Replica, deal, hash};
 
 use crate::state::ClusterState;
 

@@ -1,11 +1,11 @@
 //! The first keepers of a pool, the rules for changes, and the commands that count keepers.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::{Incarnation, StoreId};
-use xsan_protocol::map::{DataProcess, change_where};
-use xsan_protocol::policy::Media;
-use xsan_protocol::proto::{Inventory, StoreInventory};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::error::Code;
+use xsan_formats::ids::{Incarnation, StoreId};
+use xsan_formats::map::{DataProcess, change_where};
+use xsan_formats::policy::Media;
+use xsan_formats::proto::{Inventory, StoreInventory};
 
 use super::*;
 use crate::sample;

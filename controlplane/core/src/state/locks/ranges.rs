@@ -6,7 +6,7 @@
 //! - Locks of one holder never overlap. Neighbours of the same kind are one lock.
 //! - Locks of different holders overlap only if both are shared.
 
-use xsan_protocol::ids::NodeId;
+use xsan_formats::ids::NodeId;
 
 /// The open file, or the program, that has a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

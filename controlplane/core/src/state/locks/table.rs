@@ -6,10 +6,10 @@
 //! - The locks of each file obey the rules of `ranges`.
 //! - No two claims have the same volume and nodes. A claim may outlive its volume and its nodes.
 
-use xsan_protocol::ids::{MapVersion, NodeId, VolumeId};
-use xsan_protocol::limits::{CLAIMS_MAX, FILE_LOCKS_MAX, LOCKS_MAX};
-use xsan_protocol::map::{ClusterMap, Volume};
-use xsan_protocol::proto;
+use xsan_formats::ids::{MapVersion, NodeId, VolumeId};
+use xsan_formats::limits::{CLAIMS_MAX, FILE_LOCKS_MAX, LOCKS_MAX};
+use xsan_formats::map::{ClusterMap, Volume};
+use xsan_formats::proto;
 
 use super::ranges::{self, Holder, Lock};
 use crate::state::Touched;

@@ -1,6 +1,6 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::FILE_LOCKS_MAX;
-use xsan_protocol::proto;
+use xsan_formats::error::Code;
+use xsan_formats::limits::FILE_LOCKS_MAX;
+use xsan_formats::proto;
 
 use super::table::nodes_of;
 use super::*;

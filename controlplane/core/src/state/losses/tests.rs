@@ -1,8 +1,8 @@
 //! Tests of the records of lost data.
 
-use xsan_protocol::ids::{BlockIndex, Incarnation};
-use xsan_protocol::map::DAMAGED_BLOCKS_MAX;
-use xsan_protocol::proto::GroupDamage;
+use xsan_formats::ids::{BlockIndex, Incarnation};
+use xsan_formats::map::DAMAGED_BLOCKS_MAX;
+use xsan_formats::proto::GroupDamage;
 
 use super::*;
 use crate::sample::{at_level, close, new_volume, open, state};

@@ -2,10 +2,10 @@
 //!
 //! Invariant: nothing here changes a volume, store or bucket outside the mirror, except the size of a pool's parent.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{BUCKET_NAME_BYTES, BUCKETS_MAX, GROUPS_PER_POOL, MIRROR_MEMBERS_MAX};
-use xsan_protocol::map::{Access, Durability, Volume};
-use xsan_protocol::proto::{
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::{BUCKET_NAME_BYTES, BUCKETS_MAX, GROUPS_PER_POOL, MIRROR_MEMBERS_MAX};
+use xsan_formats::map::{Access, Durability, Volume};
+use xsan_formats::proto::{
     Bucket, MemberKind, Mirror, MirrorMember, PointContent, PointItem, PoolOfFile, StoreKind,
 };
 

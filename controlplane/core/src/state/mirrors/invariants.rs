@@ -1,7 +1,7 @@
 //! The invariants of the records of mirrors. A load checks them too, since other code follows their references.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto::{MemberCopy, Mirror, MirrorMember, MirrorRole};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::proto::{MemberCopy, Mirror, MirrorMember, MirrorRole};
 
 use super::members::volumes_of;
 use crate::state::ClusterState;

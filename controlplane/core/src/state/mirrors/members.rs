@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::checksum::crc64;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::{GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::proto::mirror_command::Add;
-use xsan_protocol::proto::{
+use xsan_formats::checksum::crc64;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::{GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX};
+use xsan_formats::objects::is_internal;
+use xsan_formats::proto::mirror_command::Add;
+use xsan_formats::proto::{
     MemberKind, Mirror, MirrorMember, MirrorPoint, MirrorRole, MirrorSelection, ObjectStore, StoreKind,
 };
 

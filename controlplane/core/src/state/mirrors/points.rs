@@ -4,11 +4,11 @@
 //! A pinned point stays until the next pinned one is `keep_for` old. So a flood of points displaces none of these.
 
 use prost::Message;
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::MIRROR_POINTS_MAX;
-use xsan_protocol::map::Durability;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto::{
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::MIRROR_POINTS_MAX;
+use xsan_formats::map::Durability;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::proto::{
     FileOwner, GuestDefinition, MemberCopy, Mirror, MirrorGuest, MirrorMember, MirrorPoint, MirrorRole,
     PointContent, PointItem, PoolOfFile,
 };

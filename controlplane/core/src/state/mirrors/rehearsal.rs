@@ -2,8 +2,8 @@
 //!
 //! The copies are flattened clones, so they keep no point from expiring.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto::{
+use xsan_formats::ids::VolumeId;
+use xsan_formats::proto::{
     Bucket, DeleteFileSystemRequest, MemberCopy, ObjectStore, PointItem, PoolOfFile, Rehearsal, StoreKind,
 };
 

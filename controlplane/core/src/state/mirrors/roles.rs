@@ -9,10 +9,10 @@
 //! To serve again instead, A asks B to raise its term. The last point of the old term then no longer promotes B.
 //! Each site has terms of its own, so two forced promotions never have the same.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::proto::mirror_command::ForcePromotion;
-use xsan_protocol::proto::{Mirror, MirrorPoint, MirrorRole, MirrorSummary};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::proto::mirror_command::ForcePromotion;
+use xsan_formats::proto::{Mirror, MirrorPoint, MirrorRole, MirrorSummary};
 
 use super::members::volumes_of;
 use super::{Edit, Result, busy, check_idle, check_role, refused};

@@ -1,7 +1,7 @@
 //! Chooses the next step of a mirror at one site, from its state alone. So a new leader goes on where the last one stopped.
 
-use xsan_protocol::proto::mirror_command::Step;
-use xsan_protocol::proto::{Mirror, MirrorRole, MirrorTransfer, PointContent, Worker};
+use xsan_formats::proto::mirror_command::Step;
+use xsan_formats::proto::{Mirror, MirrorRole, MirrorTransfer, PointContent, Worker};
 
 use super::transfers::is_ready;
 use crate::state::ClusterState;

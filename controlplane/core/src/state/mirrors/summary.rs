@@ -3,18 +3,18 @@
 //! A summary comes from another cluster, whose operator may be an intruder. So it is bounded and checked as a whole.
 
 use prost::Message;
-use xsan_protocol::checksum::crc64;
-use xsan_protocol::limits::{
+use xsan_formats::checksum::crc64;
+use xsan_formats::limits::{
     GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX, MIRROR_POINTS_MAX, NAME_BYTES_MAX,
     VOLUME_BYTES_MAX,
 };
-use xsan_protocol::objects::bucket_name_problem;
-use xsan_protocol::proto::mirror_command::Hear;
-use xsan_protocol::proto::{
+use xsan_formats::objects::bucket_name_problem;
+use xsan_formats::proto::mirror_command::Hear;
+use xsan_formats::proto::{
     Conflicts, MemberKind, Mirror, MirrorCommand, MirrorPoint, MirrorRole, MirrorSummary, PointContent,
     PointItem,
 };
-use xsan_protocol::units::SECTOR_SIZE;
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::points::POINT_PREFIX;
 use super::{Edit, Result, bounded, check_settings};

@@ -1,8 +1,8 @@
 //! Single rules of mirrors. `tools/sim mirrors` tries the failovers under faults.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::mirror_command::{Add, ForcePromotion, Hear};
-use xsan_protocol::proto::{MirrorSelection, MirrorSummary, TransferPlace, TransferReport};
+use xsan_formats::error::Code;
+use xsan_formats::proto::mirror_command::{Add, ForcePromotion, Hear};
+use xsan_formats::proto::{MirrorSelection, MirrorSummary, TransferPlace, TransferReport};
 
 use super::*;
 use crate::sample;
@@ -254,7 +254,7 @@ fn a_new_primary_keeps_the_points_that_it_has_received() {
 fn a_rejoin_keeps_a_store_with_locks_at_either_site() {
     let mut pair = Pair::new();
     let store = pair.sites[0].catalog().bucket("photos").expect("it exists").store;
-    assert_eq!(pair.apply(0, &Command::MarkLocks(xsan_protocol::proto::MarkLocksRequest { store })), None);
+    assert_eq!(pair.apply(0, &Command::MarkLocks(xsan_formats::proto::MarkLocksRequest { store })), None);
     pair.settle();
     for (old, new) in [(0, 1), (1, 0)] {
         let point = pair.mirror(new).history().next_back().expect("one has arrived").id();

@@ -5,11 +5,11 @@
 //!    A new appointment fences it, and its successor goes on from there.
 //! 3. One request takes the snapshots of all volumes.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::mirrors::MIRROR_OWNER;
-use xsan_protocol::mutation::Mutation;
-use xsan_protocol::objects::describe_volume;
-use xsan_protocol::proto::{
+use xsan_formats::ids::VolumeId;
+use xsan_formats::mirrors::MIRROR_OWNER;
+use xsan_formats::mutation::Mutation;
+use xsan_formats::objects::describe_volume;
+use xsan_formats::proto::{
     LocatePointReply, Mirror, MirrorMember, MirrorPoint, MirrorRole, MirrorTransfer, ReadPointRequest,
     TransferOrder, TransferReport, Verification, Worker, transfer_order,
 };

@@ -1,6 +1,6 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::map::ClusterMap;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::map::ClusterMap;
 
 use super::*;
 use crate::sample;
@@ -12,7 +12,7 @@ use crate::state::command::{
 /// A cluster with volume `vm`, which has three replicas, and a policy for two.
 fn cluster() -> ClusterState {
     let mut state = sample::at_level(&sample::state(3, 3), FeatureLevel::POLICIES);
-    let two = xsan_protocol::proto::PolicyChange {
+    let two = xsan_formats::proto::PolicyChange {
         name: "two".into(),
         replica_count: Some(2),
         ..Default::default()
@@ -80,7 +80,7 @@ fn a_volume_gets_a_new_lineage_with_its_snapshots() {
     assert!(state.map.layers.keys().all(|(of, _)| *of == one.to) && state.map.layers.len() == layers);
     advance(&mut state, lineage, MoveStage::Done);
     assert!(state.map.moves.is_empty());
-    let message = xsan_protocol::proto::ClusterMap::from(&state.map);
+    let message = xsan_formats::proto::ClusterMap::from(&state.map);
     assert_eq!(ClusterMap::try_from(message), Ok(state.map.clone()));
 }
 
@@ -108,14 +108,14 @@ fn a_changed_policy_moves_its_volumes() {
     for stage in [MoveStage::Announced, MoveStage::Copying, MoveStage::Done] {
         advance(&mut state, lineage, stage);
     }
-    let one = xsan_protocol::proto::PolicyChange {
+    let one = xsan_formats::proto::PolicyChange {
         name: "two".into(),
         replica_count: Some(1),
         ..Default::default()
     };
     assert!(matches!(state.apply(&Command::ChangePolicy(one.clone())).0, Reply::Policy(_)));
     assert_eq!(state.map.moves.len(), 1);
-    let three = xsan_protocol::proto::PolicyChange { replica_count: Some(3), ..one };
+    let three = xsan_formats::proto::PolicyChange { replica_count: Some(3), ..one };
     let Reply::Refused(refusal) = state.apply(&Command::ChangePolicy(three)).0 else {
         panic!("the volume moves already")
     };
@@ -158,7 +158,7 @@ fn a_move_is_reversed_by_the_earlier_policy_or_by_a_cancellation() {
 
         assert_eq!(state.unused_pools(), [pool].into());
         let known = state.map.clone();
-        state.apply(&Command::RemovePool(xsan_protocol::proto::command::RemovePool { pool: pool.0.into() }));
+        state.apply(&Command::RemovePool(xsan_formats::proto::command::RemovePool { pool: pool.0.into() }));
         assert!(state.map.has_removed(pool) && state.map.groups.len() == 256);
         assert_eq!(known.changed_by(state.map.changes_since(&known).remove(0)).as_ref(), Ok(&state.map));
     }
@@ -171,14 +171,14 @@ fn no_store_can_get_more_groups_than_its_checkpoint_lists() {
         let pool = Pool { replica_count: 1, min_replicas, group_count: 1, ..Pool::default() };
         state.pool_for("vm", &pool, &mut Touched::default()).map(drop)
     };
-    assert!((1..xsan_protocol::limits::POOLS_MAX as u8).all(|kind| create(kind).is_ok()));
+    assert!((1..xsan_formats::limits::POOLS_MAX as u8).all(|kind| create(kind).is_ok()));
     assert_eq!(create(u8::MAX), Err(StateError::TooManyPools));
 }
 
 /// Earlier releases left data behind the end of a volume that shrank.
 #[test]
 fn an_older_volume_grows_only_after_a_truncation_and_none_runs_during_a_move() {
-    use xsan_protocol::proto::command::{BeginErasure, EndErasure};
+    use xsan_formats::proto::command::{BeginErasure, EndErasure};
     let mut state = at_fifth_level();
     let id = volume(&state, "vm").id;
     state.volumes[&id].ends_clean = false;
@@ -204,7 +204,7 @@ fn snapshots_and_clones_have_the_limits_of_their_volume() {
     let mut state = at_fifth_level();
     let id = volume(&state, "vm").id;
     let limit = |iops| {
-        let change = xsan_protocol::proto::LimitsChange { iops_max: Some(iops), ..Default::default() };
+        let change = xsan_formats::proto::LimitsChange { iops_max: Some(iops), ..Default::default() };
         Command::LimitVolume(LimitVolume { volume: id.0, change: Some(change) })
     };
     state.apply(&limit(500));

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::{Incarnation, NodeId, VolumeId};
-use xsan_protocol::map::Volume;
-use xsan_protocol::proto::{NvmeController, NvmeHost, NvmeTable};
+use xsan_formats::ids::{Incarnation, NodeId, VolumeId};
+use xsan_formats::map::Volume;
+use xsan_formats::proto::{NvmeController, NvmeHost, NvmeTable};
 
 use crate::state::ClusterState;
 use crate::state::image::Key;

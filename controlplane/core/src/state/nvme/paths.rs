@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeId};
-use xsan_protocol::limits::NVME_CONTROLLERS_MAX;
-use xsan_protocol::map::{Durability, Volume};
-use xsan_protocol::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost, NvmeReport};
+use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeId};
+use xsan_formats::limits::NVME_CONTROLLERS_MAX;
+use xsan_formats::map::{Durability, Volume};
+use xsan_formats::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost, NvmeReport};
 
 use crate::state::command::{CommandError, ConfirmNvme, EndNvmePaths, Reply, ReportNvme};
 use crate::state::error::StateError;

@@ -5,11 +5,11 @@
 //!
 //! Source: NVM Express Base Specification 2.0, "Reservations".
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::nvme::{UUID_BYTES, reservation_name};
-use xsan_protocol::proto::nvme_export::Outcome;
-use xsan_protocol::proto::nvme_reservation_request::Action;
-use xsan_protocol::proto::{NvmeNamespace, NvmeRegistrant, NvmeReservationRequest};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::nvme::{UUID_BYTES, reservation_name};
+use xsan_formats::proto::nvme_export::Outcome;
+use xsan_formats::proto::nvme_reservation_request::Action;
+use xsan_formats::proto::{NvmeNamespace, NvmeRegistrant, NvmeReservationRequest};
 
 use crate::state::{ClusterState, Touched};
 

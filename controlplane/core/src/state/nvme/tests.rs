@@ -1,8 +1,8 @@
-use xsan_protocol::ids::{FencingToken, NodeId};
-use xsan_protocol::proto::nvme_export::Outcome;
-use xsan_protocol::proto::nvme_report::Open;
-use xsan_protocol::proto::nvme_reservation_request::Action;
-use xsan_protocol::proto::{NvmeReport, NvmeReservationRequest};
+use xsan_formats::ids::{FencingToken, NodeId};
+use xsan_formats::proto::nvme_export::Outcome;
+use xsan_formats::proto::nvme_report::Open;
+use xsan_formats::proto::nvme_reservation_request::Action;
+use xsan_formats::proto::{NvmeReport, NvmeReservationRequest};
 
 use super::*;
 use crate::sample;

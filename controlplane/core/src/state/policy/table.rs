@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::limits::POLICIES_MAX;
-use xsan_protocol::policy::{Locality, Media, Policy};
+use xsan_formats::limits::POLICIES_MAX;
+use xsan_formats::policy::{Locality, Media, Policy};
 
 use crate::state::Touched;
 use crate::state::error::StateError;

@@ -1,5 +1,5 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::map::{Store, change_where};
+use xsan_formats::error::Code;
+use xsan_formats::map::{Store, change_where};
 
 use super::*;
 use crate::sample;

@@ -1,5 +1,5 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
 
 use super::*;
 use crate::sample;

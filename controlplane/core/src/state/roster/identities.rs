@@ -9,13 +9,13 @@
 
 use std::sync::Arc;
 
-use xsan_protocol::ids::{MapVersion, NodeId};
-use xsan_protocol::limits::{
+use xsan_formats::ids::{MapVersion, NodeId};
+use xsan_formats::limits::{
     ALLOWED_NETWORKS_MAX, INVITATIONS_MAX, NODES_MAX, USER_GROUPS_MAX, USER_KEYS_MAX, USERS_MAX,
 };
-use xsan_protocol::map::{ClusterMap, Node};
-use xsan_protocol::proto::change_roster::{AddUserKey, Change, Invite};
-use xsan_protocol::proto::{NodeKey, Rights, Role, Roster, SecureClusterRequest, Stage, User};
+use xsan_formats::map::{ClusterMap, Node};
+use xsan_formats::proto::change_roster::{AddUserKey, Change, Invite};
+use xsan_formats::proto::{NodeKey, Rights, Role, Roster, SecureClusterRequest, Stage, User};
 
 use super::peers;
 use crate::state::command::{AddNode, CommandError};
@@ -50,7 +50,7 @@ impl Identities {
         &self.0
     }
 
-    pub fn former_users(&mut self, edit: &mut Edit<'_>) -> &mut Vec<xsan_protocol::proto::FormerKey> {
+    pub fn former_users(&mut self, edit: &mut Edit<'_>) -> &mut Vec<xsan_formats::proto::FormerKey> {
         &mut self.edit(edit).former_users
     }
 

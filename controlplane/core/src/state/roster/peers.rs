@@ -4,9 +4,9 @@
 
 use std::net::IpAddr;
 
-use xsan_protocol::limits::{INVITATIONS_MAX, NODES_MAX, PEERS_MAX};
-use xsan_protocol::proto::change_roster::{AdmitPeer, Invite};
-use xsan_protocol::proto::{Roster, Site, SiteNode};
+use xsan_formats::limits::{INVITATIONS_MAX, NODES_MAX, PEERS_MAX};
+use xsan_formats::proto::change_roster::{AdmitPeer, Invite};
+use xsan_formats::proto::{Roster, Site, SiteNode};
 
 use crate::state::check_name;
 use crate::state::command::CommandError;

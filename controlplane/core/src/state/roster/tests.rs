@@ -1,7 +1,7 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::change_roster::{Invite, OfferAuthority};
-use xsan_protocol::proto::{
+use xsan_formats::error::Code;
+use xsan_formats::ids::NodeId;
+use xsan_formats::proto::change_roster::{Invite, OfferAuthority};
+use xsan_formats::proto::{
     Authority, Invitation, NodeKey, Rights, Role, SecureClusterRequest, Stage, User, UserKey,
 };
 

@@ -1,6 +1,6 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::proto;
 
 use super::super::command::{
     CloneSnapshot, Command, DeleteVolume, DropLayer, EndSnapshot, Flatten, LimitVolume, RenameVolume,

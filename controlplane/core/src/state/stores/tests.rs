@@ -1,6 +1,6 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::map::MoveStage;
-use xsan_protocol::proto::{Catalog, PolicyChange, RemoveBucketRequest};
+use xsan_formats::error::Code;
+use xsan_formats::map::MoveStage;
+use xsan_formats::proto::{Catalog, PolicyChange, RemoveBucketRequest};
 
 use super::*;
 use crate::sample;

@@ -6,10 +6,10 @@
 //! - The tasks are in the order of their numbers.
 //! - At most one task writes to a volume. Only such a task stays as an interrupted one.
 
-use xsan_protocol::ids::VolumeId;
-use xsan_protocol::limits::TASKS_MAX;
-use xsan_protocol::map::ClusterMap;
-use xsan_protocol::proto::{ReportTaskRequest, Task};
+use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::TASKS_MAX;
+use xsan_formats::map::ClusterMap;
+use xsan_formats::proto::{ReportTaskRequest, Task};
 
 use crate::state::error::StateError;
 use crate::state::image::Key;

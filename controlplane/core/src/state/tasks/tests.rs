@@ -1,6 +1,6 @@
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::ReportTaskRequest;
-use xsan_protocol::proto::TaskKind;
+use xsan_formats::error::Code;
+use xsan_formats::proto::ReportTaskRequest;
+use xsan_formats::proto::TaskKind;
 
 use super::*;
 use crate::sample;
@@ -118,7 +118,7 @@ fn a_failure_deletes_a_new_volume_and_rolls_a_restore_back() {
 /// The import has shrunk a file, and another file has taken the room.
 #[test]
 fn the_size_limit_of_a_libvirt_pool_does_not_keep_an_import_incomplete() {
-    use xsan_protocol::proto::command::{RollBack, ServePool};
+    use xsan_formats::proto::command::{RollBack, ServePool};
     let state = &mut sample::state(3, 3);
     let size_bytes = state.map().volumes[&VM].size_bytes;
     let create = |state: &mut ClusterState, name, request, size_bytes| {
@@ -170,10 +170,10 @@ fn the_snapshot_of_an_export_ends_with_it() {
 
 /// Makes the volume exclusive. Its owner `web` loses the connection without closing it. Returns a snapshot.
 fn with_idle_owner(state: &mut ClusterState) -> u32 {
-    use xsan_protocol::ids::NodeId;
-    use xsan_protocol::proto::command::{Fence, SetAccess};
+    use xsan_formats::ids::NodeId;
+    use xsan_formats::proto::command::{Fence, SetAccess};
     let snapshot = take(state, snapshot("a", 7), 7);
-    let access = xsan_protocol::proto::Access::Exclusive.into();
+    let access = xsan_formats::proto::Access::Exclusive.into();
     state.apply(&Command::SetAccess(SetAccess { volume: VM.0, access }));
     state.apply(&open("web"));
     let token = state.map().volumes[&VM].token_for(NodeId(1)).expect("it is attached");
@@ -184,7 +184,7 @@ fn with_idle_owner(state: &mut ClusterState) -> u32 {
 /// Regression: after a restart of its node, an idle client came back to a volume that was rolled back meanwhile.
 #[test]
 fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
-    use xsan_protocol::proto::command::{RollBack, TakeOver};
+    use xsan_formats::proto::command::{RollBack, TakeOver};
     let state = &mut sample::state(3, 3);
     let snapshot = with_idle_owner(state);
     let import = Command::BeginTask(beginning(state, TaskKind::Import, vec![]));
@@ -197,8 +197,8 @@ fn the_owner_of_an_exclusive_volume_keeps_its_content_until_a_takeover() {
 
 #[test]
 fn an_idle_guest_that_has_ended_owns_nothing() {
-    use xsan_protocol::proto::command::{EndHold, RollBack, TakeHold};
-    use xsan_protocol::proto::{Hold, HoldMode};
+    use xsan_formats::proto::command::{EndHold, RollBack, TakeHold};
+    use xsan_formats::proto::{Hold, HoldMode};
     for (mode, refused) in [(HoldMode::Exclusive, None), (HoldMode::Read, Some(Code::VolumeAttached))] {
         let state = &mut sample::state(3, 3);
         let snapshot = with_idle_owner(state);

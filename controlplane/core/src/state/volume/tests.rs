@@ -1,10 +1,10 @@
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::*;
 use crate::sample;
 use crate::state::command::{Attach, Command, Detach, LimitVolume, RenameVolume, ResizeVolume};
-use xsan_protocol::map::Limits;
-use xsan_protocol::proto::LimitsChange;
+use xsan_formats::map::Limits;
+use xsan_formats::proto::LimitsChange;
 
 const SIZE: u64 = 1 << 30;
 

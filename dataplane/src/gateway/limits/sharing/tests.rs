@@ -1,4 +1,4 @@
-use xsan_protocol::map::Volume;
+use xsan_formats::map::Volume;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests of calls to keepers that are slow, or whose journals are full.
 
-use xsan_protocol::wire::header::Header;
+use xsan_formats::wire::header::Header;
 
 use super::*;
 

@@ -1,10 +1,10 @@
 //! Each test breaks one relation in a sound primary, and expects the check to name it.
 
-use xsan_protocol::ids::{
+use xsan_formats::ids::{
     BootId, Epoch, GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId,
 };
-use xsan_protocol::map::{self, Durability};
-use xsan_protocol::units::PageRange;
+use xsan_formats::map::{self, Durability};
+use xsan_formats::units::PageRange;
 
 use crate::replication::context::{Context, Shared, Stores};
 use crate::replication::follower::{Fence, Follower};

@@ -2,8 +2,8 @@
 //!
 //! The controller is a small model of the control plane: it changes groups by the same rules.
 
-use xsan_protocol::ids::{BlockKey, BootId, GroupId, Incarnation, NodeId};
-use xsan_protocol::map::{Group, Member};
+use xsan_formats::ids::{BlockKey, BootId, GroupId, Incarnation, NodeId};
+use xsan_formats::map::{Group, Member};
 
 use super::{Cluster, GROUPS, MS, NODES, group_id, pair};
 use crate::replication::Change;

@@ -2,14 +2,14 @@
 
 use std::fmt::Write;
 
-use xsan_protocol::checksum::page_checksums;
-use xsan_protocol::error::Code;
-use xsan_protocol::ids::MapVersion;
-use xsan_protocol::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage, Seq, Version};
-use xsan_protocol::map::MOVED;
-use xsan_protocol::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
-use xsan_protocol::wire::header::{Header, Opcode, flags};
-use xsan_protocol::wire::replication::{
+use xsan_formats::checksum::page_checksums;
+use xsan_formats::error::Code;
+use xsan_formats::ids::MapVersion;
+use xsan_formats::ids::{BlockIndex, BlockKey, Epoch, Layer, Lineage, Seq, Version};
+use xsan_formats::map::MOVED;
+use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
+use xsan_formats::wire::header::{Header, Opcode, flags};
+use xsan_formats::wire::replication::{
     BlockDigest, BlockVersions, FetchMeta, PeerInfo, PushMeta, UnitChecksums, block_digest,
 };
 use zerocopy::IntoBytes;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use xsan_common::config::{DeviceChanges, Identities, Media, Role, WriteCache};
-use xsan_protocol::ids::StoreId;
+use xsan_formats::ids::StoreId;
 
 use super::{BYTES, Host};
 
@@ -259,9 +259,9 @@ fn a_disk_that_returns_under_a_free_name_keeps_it_at_the_next_start() {
         .unwrap();
     let (set, _) = host.survey("c", 1, 1).unwrap();
     let (listed, id) = (set.capacities[1].listed.clone(), set.capacities[1].id.unwrap());
-    let process = xsan_protocol::map::DataProcess {
-        incarnation: xsan_protocol::ids::Incarnation(1),
-        boot_id: xsan_protocol::ids::BootId(1),
+    let process = xsan_formats::map::DataProcess {
+        incarnation: xsan_formats::ids::Incarnation(1),
+        boot_id: xsan_formats::ids::BootId(1),
         shard_ports: Vec::new(),
         nbd_port: 0,
         stores: Vec::new(),

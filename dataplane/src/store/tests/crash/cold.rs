@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use xsan_protocol::cold::Stub;
-use xsan_protocol::ids::Version;
-use xsan_protocol::policy::Compression;
-use xsan_protocol::units::PageRange;
+use xsan_formats::cold::Stub;
+use xsan_formats::ids::Version;
+use xsan_formats::policy::Compression;
+use xsan_formats::units::PageRange;
 
 use super::states_max;
 use crate::store::tests::cold::{FRAGMENTS, GROUP, checked_fragment, entry, fragment};

@@ -1,7 +1,7 @@
 //! Extended attributes, and the two of them that are access control lists.
 
 use bytes::Bytes;
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::acl::Acl;
 use super::{SETGID, Tree, invalid, refuse};

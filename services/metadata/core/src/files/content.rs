@@ -11,8 +11,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use xsan_protocol::error::Code;
-use xsan_protocol::mutation::Mutation;
+use xsan_formats::error::Code;
+use xsan_formats::mutation::Mutation;
 
 use super::{Tree, invalid, refuse};
 use crate::error::{Fault, Stop};

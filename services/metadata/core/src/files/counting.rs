@@ -7,7 +7,7 @@
 //! - One directory is counted at a time.
 //! - Meanwhile no name below it moves, and no file gains or loses a further name there. Such requests wait.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::{ROOT, Tree, load, quotas, refuse};
 use crate::error::{Fault, Stop};

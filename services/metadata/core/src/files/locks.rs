@@ -2,7 +2,7 @@
 //!
 //! The locks of an ended session are void. The next change of the record drops them.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::{Tree, invalid, refuse};
 use crate::error::Stop;

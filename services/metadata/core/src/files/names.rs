@@ -3,7 +3,7 @@
 //! Invariant: the cookies of a directory only grow. So a listing shows each name that stays exactly once.
 
 use bytes::Bytes;
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::{CHARACTER_DEVICE, DIRECTORY, KIND, PERMISSIONS, REGULAR, ROOT, SETGID, SPECIAL, SYMLINK, Tree};
 use super::{invalid, load, reclaim, refuse};

@@ -1,6 +1,6 @@
 //! Quotas of directories. The root always has one, which counts the whole file system.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::{ROOT, Tree, refuse};
 use crate::error::{Fault, Stop};

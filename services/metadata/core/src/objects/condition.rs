@@ -1,6 +1,6 @@
 //! Conditions of puts and deletions, with the results that S3 gives them.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use crate::proto::{Condition, Value};
 

@@ -2,7 +2,7 @@
 //!
 //! A sweep visits all buckets in small steps, each in one transaction. Its place is not logged: a successor starts again.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::{Bucket, Origin};
 use crate::error::{Fault, Stop};

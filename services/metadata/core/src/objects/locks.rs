@@ -4,7 +4,7 @@
 //! - Only `values::delete_one` removes a value of a bucket with versioning, and it asks `check_unlocked` first.
 //! - A retention ends by the clocks of most voters, never by that of this node. Until they have answered, none ends.
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::Bucket;
 use crate::error::Stop;

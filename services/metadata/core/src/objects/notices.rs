@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use xsan_protocol::error::Code;
+use xsan_formats::error::Code;
 
 use super::Bucket;
 use crate::error::{Fault, Stop};

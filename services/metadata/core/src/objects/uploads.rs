@@ -1,7 +1,7 @@
 //! Uploads in parts. The id of an upload names its content, so its completion moves no data and no extent.
 
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::OBJECT_BYTES_MAX;
+use xsan_formats::error::Code;
+use xsan_formats::limits::OBJECT_BYTES_MAX;
 
 use super::Bucket;
 use crate::error::Stop;

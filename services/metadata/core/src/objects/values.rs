@@ -8,8 +8,8 @@
 //! - A key has at most one null version, and a key with siblings has no versions.
 
 use prost::Message;
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::SIBLINGS_MAX;
+use xsan_formats::error::Code;
+use xsan_formats::limits::SIBLINGS_MAX;
 
 use super::{Bucket, expiry};
 use crate::error::{Fault, Stop};

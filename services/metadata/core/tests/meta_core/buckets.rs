@@ -1,8 +1,8 @@
 //! The settings of a bucket, and its closing.
 
+use xsan_formats::error::Code;
 use xsan_meta_core::limits::SETTINGS_BYTES_MAX;
 use xsan_meta_core::proto::{CloseBucket, Configure, GetBucket, List, Put, Versioning};
-use xsan_protocol::error::Code;
 
 use crate::harness::{Harness, put_of};
 

@@ -1,10 +1,10 @@
 //! The check of a file system: it passes after any requests, and finds each lost record.
 
 use bytes::Bytes;
+use xsan_formats::error::Code;
 use xsan_meta_core::files::{DIRECTORY, REGULAR, ROOT, Report, check};
 use xsan_meta_core::limits::{CHECKPOINT_INTERVAL, PAGE};
 use xsan_meta_core::proto::{Cut, GetQuota, Link, Publish, Rename, SetQuota, Time};
-use xsan_protocol::error::Code;
 
 use crate::harness::Harness;
 

@@ -1,8 +1,8 @@
 //! Rules of expiry, with a wall clock that the test sets. Each object store begins at noon of day 0.
 
+use xsan_formats::error::Code;
 use xsan_meta_core::expires_unix_ms;
 use xsan_meta_core::proto::{Configure, ExpiryRule, ExpiryRules, LookUp, SetTags, Tag, Versioning};
-use xsan_protocol::error::Code;
 
 use crate::harness::{DAY_MS, Harness, MIDNIGHT_UNIX_MS};
 

@@ -1,13 +1,13 @@
 //! Names, attributes and quotas of a file system.
 
 use bytes::Bytes;
+use xsan_formats::error::Code;
 use xsan_meta_core::files::{ACCESS_ACL, DIRECTORY, REGULAR, ROOT};
 use xsan_meta_core::proto::rename::Mode;
 use xsan_meta_core::proto::{
     AssumedName, FindName, GetAttribute, GetInode, GetQuota, Inode, Link, ListNames, MakeName, Rename,
     Request, SetAttribute, SetInode, SetQuota, Unlink,
 };
-use xsan_protocol::error::Code;
 
 use crate::harness::Harness;
 

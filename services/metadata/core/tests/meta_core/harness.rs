@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
 use xsan_meta_core::limits::{INLINE_BYTES_MAX, PAGE, TAKEOVER_WAIT};
 use xsan_meta_core::log::Ring;
 use xsan_meta_core::proto::allocate::Purpose;
@@ -15,8 +17,6 @@ use xsan_meta_core::proto::{
     List, LookUp, OpenSession, Part, Put, PutPart, Request, Stored, Value, Versioning, reply,
 };
 use xsan_meta_core::{Action, Call, Ending, Now, Service};
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
 
 /// The xsan-meta that has opened the session.
 pub const RUN: u64 = 77;

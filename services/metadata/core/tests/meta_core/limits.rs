@@ -1,13 +1,13 @@
 //! Requests at and beyond the limits, malformed ones, and those to a full object store.
 
+use xsan_formats::error::Code;
+use xsan_formats::limits::{KEY_BYTES_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
 use xsan_meta_core::limits::{ATTRIBUTES_BYTES_MAX, DELETIONS_MAX, PAGE, PART_BYTES_MAX};
 use xsan_meta_core::proto::allocate::Purpose;
 use xsan_meta_core::proto::reply::Body;
 use xsan_meta_core::proto::{
     Allocate, Attributes, Delete, Deletion, Extent, List, LookUp, Part, Put, Release, Request, Rule, Seen,
 };
-use xsan_protocol::error::Code;
-use xsan_protocol::limits::{KEY_BYTES_MAX, OBJECT_BYTES_MAX, SIBLINGS_MAX};
 
 use crate::harness::{Harness, put_of};
 

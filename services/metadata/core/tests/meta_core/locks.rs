@@ -1,12 +1,12 @@
 //! Object lock, with clocks that the test sets.
 
+use xsan_formats::error::Code;
+use xsan_formats::proto::Clocks;
 use xsan_meta_core::proto::amend::Change;
 use xsan_meta_core::proto::{
     Amend, BucketLock, CloseBucket, Configure, Delete, Deletion, ExpiryRule, ExpiryRules, Retention, Rule,
     Value, Versioning,
 };
-use xsan_protocol::error::Code;
-use xsan_protocol::proto::Clocks;
 
 use crate::harness::{DAY_MS, Harness};
 

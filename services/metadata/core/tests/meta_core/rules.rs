@@ -1,11 +1,11 @@
 //! The features of level 6 beside object lock: quotas, shared contents, revisions of settings, and notifications.
 
+use xsan_formats::error::Code;
+use xsan_formats::feature::FeatureLevel;
 use xsan_meta_core::proto::{
     AbortUpload, Configure, DropNotices, GetBucket, ListNotices, NoticeRule, NoticeRules, Put, Share, Value,
     Versioning,
 };
-use xsan_protocol::error::Code;
-use xsan_protocol::feature::FeatureLevel;
 
 use crate::harness::{Harness, put_of};
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use xsan_formats::error::Code;
 use xsan_meta_core::limits::{REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
 use xsan_meta_core::proto::{Beat, Delete, Deletion, OpenSession, Put, Rule};
-use xsan_protocol::error::Code;
 
 use crate::harness::{Harness, RUN, put_of};
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use xsan_formats::error::Code;
 use xsan_meta_core::Call;
 use xsan_meta_core::files::{REGULAR, ROOT};
 use xsan_meta_core::limits::{PAGE, PARKED_MAX, PUBLISH_EXTENTS_MAX, SESSION_SILENT_MAX};
@@ -11,7 +12,6 @@ use xsan_meta_core::proto::{
     Beat, Cut, FileExtent, GetContent, Inode, LateChange, Listen, Lock, OpenSession, Publish, ReleaseTokens,
     SetInode, SetLock, SetQuota, TakeToken, TestLock, Time,
 };
-use xsan_protocol::error::Code;
 
 use crate::harness::Harness;
 

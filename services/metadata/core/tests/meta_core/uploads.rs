@@ -1,8 +1,8 @@
 //! Uploads in parts: their refusals, their repetition, and the space of the parts that no value gets.
 
+use xsan_formats::error::Code;
 use xsan_meta_core::limits::{PART_BYTES_MIN, PARTS_MAX};
 use xsan_meta_core::proto::{AbortUpload, CompleteUpload, Condition, GetPart, ListParts, LookUp, Rule};
-use xsan_protocol::error::Code;
 
 use crate::harness::{Harness, completion_of};
 

@@ -1,7 +1,7 @@
 //! The null version, suspended versioning, tags, and the times of versions.
 
+use xsan_formats::error::Code;
 use xsan_meta_core::proto::{Configure, LookUp, SetTags, Tag, Versioning};
-use xsan_protocol::error::Code;
 
 use crate::harness::Harness;
 

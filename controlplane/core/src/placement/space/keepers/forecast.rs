@@ -1,7 +1,7 @@
 //! Carries out a plan for keepers on a copy of the state, as if each fill ended at once. Dry runs use it.
 
-use xsan_protocol::cold::FragmentGroup;
-use xsan_protocol::ids::{GroupId, NodeId, StoreId};
+use xsan_formats::cold::FragmentGroup;
+use xsan_formats::ids::{GroupId, NodeId, StoreId};
 
 use super::KeeperPlan;
 use super::positions::bytes_by_position;

@@ -2,11 +2,11 @@
 //!
 //! Invariant: each position counts at one store of the layout: its incoming keeper, or else its present one.
 
-use xsan_protocol::cold::{ErasureCode, FragmentGroup, Keeper};
-use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{Group, Pool};
-use xsan_protocol::placement::Replica;
-use xsan_protocol::policy::Media;
+use xsan_formats::cold::{ErasureCode, FragmentGroup, Keeper};
+use xsan_formats::ids::{GroupId, NodeId};
+use xsan_formats::map::{Group, Pool};
+use xsan_formats::placement::Replica;
+use xsan_formats::policy::Media;
 
 use crate::placement::space::PlanInput;
 use crate::placement::space::layout::Layout;

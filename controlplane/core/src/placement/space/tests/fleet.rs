@@ -5,9 +5,9 @@ mod fragments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{GroupId, Incarnation, NodeId, StoreId};
-use xsan_protocol::map::{DataProcess, Durability, Group, Member, Store};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Incarnation, NodeId, StoreId};
+use xsan_formats::map::{DataProcess, Durability, Group, Member, Store};
 
 use crate::lease::{Beat, LeaseTable};
 use crate::placement::planner::Planner;

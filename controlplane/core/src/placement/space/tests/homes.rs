@@ -1,8 +1,8 @@
 //! Groups with a home: their primaries stay there or return, and the stores stay balanced.
 
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::limits::GROUPS_PER_HOME;
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::NodeId;
+use xsan_formats::limits::GROUPS_PER_HOME;
 
 use super::fleet::{CAPACITY, Fleet};
 use super::{MINUTE, SOON};

@@ -1,8 +1,8 @@
 //! Keepers are replaced and balanced while nodes and devices fail, leave and join.
 
-use xsan_protocol::ids::{Epoch, StoreId};
-use xsan_protocol::policy::Media;
-use xsan_protocol::proto::PolicyChange;
+use xsan_formats::ids::{Epoch, StoreId};
+use xsan_formats::policy::Media;
+use xsan_formats::proto::PolicyChange;
 
 use super::*;
 use crate::placement::balance::MOVES_MAX;

@@ -2,12 +2,12 @@
 //!
 //! Each command names objects that exist, as the API and the leader do. Many are refused all the same.
 
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::map::{Member, Volume};
-use xsan_protocol::objects::is_internal;
-use xsan_protocol::placement::hash;
-use xsan_protocol::proto::command::*;
-use xsan_protocol::proto::{self, Hold, PolicyChange, StoreKind, Task, TaskKind, VolumeClient};
+use xsan_formats::ids::NodeId;
+use xsan_formats::map::{Member, Volume};
+use xsan_formats::objects::is_internal;
+use xsan_formats::placement::hash;
+use xsan_formats::proto::command::*;
+use xsan_formats::proto::{self, Hold, PolicyChange, StoreKind, Task, TaskKind, VolumeClient};
 
 use crate::sample;
 use crate::state::command::{Command, GroupChange, NewVolume};

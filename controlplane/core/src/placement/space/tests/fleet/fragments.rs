@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_protocol::cold::{FragmentGroup, Keeper};
-use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{NodeId, StoreId};
-use xsan_protocol::map::{Group, Pool};
-use xsan_protocol::proto::PolicyChange;
+use xsan_formats::cold::{FragmentGroup, Keeper};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{NodeId, StoreId};
+use xsan_formats::map::{Group, Pool};
+use xsan_formats::proto::PolicyChange;
 
 use super::{CAPACITY, Fleet, GROUP_COUNT, Place};
 use crate::placement::{Proposal, ProposedChange};

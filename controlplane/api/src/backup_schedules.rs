@@ -1,0 +1,78 @@
+//! Answers requests about schedules of backups. `mirrors::driver` appoints their workers.
+
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
+use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::backup_command::Step;
+use xsan_protocol::proto::{
+    BackupCommand, BackupPlan, BackupSchedule, ListBackupSchedulesReply, SetBackupScheduleRequest,
+};
+
+use super::buckets::newest;
+use super::error::ApiError;
+use super::{Context, find_volume};
+
+/// The feature that needs a level, for the message that refuses it.
+pub const WHAT: &str = "backups can have a schedule";
+
+type Answer = Result<ListBackupSchedulesReply, ApiError>;
+
+/// Returns the schedule afterwards, if it exists.
+pub async fn commit(context: &Context, name: &str, step: Step) -> Answer {
+    let command = BackupCommand { name: name.to_owned(), unix_ms: unix_ms(), step: Some(step) };
+    context.handle.propose_and_apply(Command::ChangeBackup(command.into())).await?;
+    let schedules =
+        Vec::from_iter(context.handle.state().backup_schedule(name).map(BackupSchedule::without_secrets));
+    Ok(ListBackupSchedulesReply { schedules, unix_ms: unix_ms() })
+}
+
+/// Refuses a plan whose backups would fail, or could not be restored.
+fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
+    let invalid = |problem| {
+        Err(StateError::CatalogInvalid { what: "backup schedule", name: plan.name.clone(), problem }.into())
+    };
+    let phrase = &plan.passphrase;
+    if phrase.trim_start_matches('\u{feff}').trim() != phrase || phrase.contains(char::is_control) {
+        return invalid(
+            "no key file can hold its passphrase; remove the control characters, and the blanks at its ends"
+                .to_owned(),
+        );
+    } else if let Some(snapshot) = plan.volumes.iter().find(|source| source.contains('@')) {
+        return invalid(format!("{snapshot} is a snapshot, which never changes; name its volume"));
+    }
+    for source in plan.volumes.iter().filter(|source| find_volume(state, source).is_err()) {
+        let (code, noun, name, exists) = match (source.strip_suffix(':'), source.strip_suffix('/')) {
+            (Some(name), _) => {
+                (Code::FileSystemNotFound, "file system", name, state.catalog().file_system(name).is_some())
+            }
+            (_, Some(name)) => (Code::BucketNotFound, "bucket", name, state.catalog().bucket(name).is_some()),
+            _ => return Err(ApiError::VolumeNotFound { name: source.clone() }),
+        };
+        if !exists {
+            return Err(ApiError::Catalog { code, object: format!("{noun} {name}") });
+        }
+    }
+    Ok(())
+}
+
+pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer {
+    let plan = request.plan.clone().unwrap_or_default();
+    check(&*newest(context).await, &plan)?;
+    commit(context, &plan.name, Step::Set(request)).await
+}
+
+pub async fn list(context: &Context) -> ListBackupSchedulesReply {
+    let schedules =
+        newest(context).await.catalog().backups.iter().map(BackupSchedule::without_secrets).collect();
+    ListBackupSchedulesReply { schedules, unix_ms: unix_ms() }
+}
+
+pub async fn run_now(context: &Context, name: &str) -> Answer {
+    commit(context, name, Step::RunNow(true)).await
+}
+
+pub async fn delete(context: &Context, name: &str) -> Answer {
+    commit(context, name, Step::Delete(true)).await
+}

@@ -1,0 +1,194 @@
+//! Answers requests about snapshots and clones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use xsan_control_core::schedule::is_scheduled_name;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{
+    CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots, RollBack,
+};
+use xsan_control_core::state::error::StateError;
+use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::proto;
+
+use super::error::ApiError;
+use super::{Context, in_task, placing};
+use crate::observe::fan_out;
+use crate::observe::usage::Usage;
+
+/// How long to wait for the end of a request for snapshots. The leader ends it earlier, unless it fails.
+const END_WAIT: Duration = Duration::from_secs(20);
+
+/// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
+pub async fn create(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
+) -> Result<proto::ListSnapshotsReply, ApiError> {
+    let snapshots = take(context, request, task).await?;
+    flush(context, &snapshots).await?;
+    Ok(proto::ListSnapshotsReply { snapshots })
+}
+
+/// Forces new snapshots to stable media. Otherwise a power failure could change one after a backup has read it.
+///
+/// Clients write again by now, so they do not wait for this.
+pub async fn flush(context: &Context, taken: &[proto::SnapshotStatus]) -> Result<(), ApiError> {
+    let snapshots: Vec<&proto::Volume> = taken.iter().filter_map(|status| status.snapshot.as_ref()).collect();
+    // The data process may not know the snapshots yet, but it knows their volumes.
+    let volumes: Vec<VolumeId> = snapshots.iter().map(|snapshot| VolumeId(snapshot.snapshot_of)).collect();
+    if join_all(volumes.into_iter().map(|volume| fan_out::flush(context, volume))).await.contains(&false) {
+        let names: Vec<&str> = snapshots.iter().map(|snapshot| snapshot.name.as_str()).collect();
+        return Err(ApiError::SnapshotUnflushed { name: names.join(" ") });
+    }
+    Ok(())
+}
+
+/// Forces an existing snapshot to stable media.
+pub async fn flush_again(
+    context: &Context,
+    proto::FlushSnapshotRequest { name, is_of_file_system }: proto::FlushSnapshotRequest,
+) -> Result<proto::FlushSnapshotReply, ApiError> {
+    if is_of_file_system {
+        super::file_snapshots::flush(context, &context.handle.state(), &name).await?;
+    } else {
+        let id = find(context, &name).await?;
+        let volume = context.handle.state().map().volumes.get(&id).and_then(|snapshot| snapshot.snapshot_of);
+        if !fan_out::flush(context, volume.unwrap_or(id)).await {
+            return Err(ApiError::SnapshotUnflushed { name });
+        }
+    }
+    Ok(proto::FlushSnapshotReply {})
+}
+
+/// Takes snapshots of all named volumes at one point in time, for a user. `flush` must follow.
+pub async fn take(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
+) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
+    let state = context.handle.state();
+    let is_reserved = |name: &&String| {
+        let volume = name.split_once('@').and_then(|(volume, _)| state.map().volume_named(volume));
+        is_scheduled_name(name) && volume.is_some_and(|volume| !state.schedule_of(volume).is_empty())
+    };
+    // No schedule deletes a copy of another volume's snapshot.
+    match request.names.iter().find(is_reserved).filter(|_| request.content_id == 0 && task.is_none()) {
+        Some(name) => Err(ApiError::Refused(StateError::SnapshotNameReserved { name: name.clone() }.into())),
+        None => take_any(context, request, task).await,
+    }
+}
+
+/// Like `take`, also with the names of the schedule.
+pub async fn take_any(
+    context: &Context,
+    request: proto::CreateSnapshotsRequest,
+    task: Option<u64>,
+) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
+    let proto::CreateSnapshotsRequest { names, content_id } = request;
+    if names.is_empty() {
+        return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
+    }
+    let mut snapshots = Vec::with_capacity(names.len());
+    for name in &names {
+        let invalid = || ApiError::Refused(StateError::SnapshotNameInvalid { name: name.clone() }.into());
+        let (volume, own) = name.split_once('@').ok_or_else(invalid)?;
+        snapshots.push((context.volume_id(volume).await?, own.to_owned()));
+    }
+    let request = xsan_common::host::random::number();
+    let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
+    context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new.into()))).await?;
+    let state = wait_for_end(context, request).await;
+    let state = state.ok_or_else(|| ApiError::SnapshotUndecided { name: names.join(" ") })?;
+    let taken = names.iter().map(|name| {
+        let snapshot = state.map().volume_named(name);
+        snapshot
+            .map(|snapshot| status(&state, snapshot, &Usage::default()))
+            .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
+    });
+    taken.collect()
+}
+
+/// Returns the state after the end of a request for snapshots. `None`: it has not ended in time.
+pub async fn wait_for_end(context: &Context, request: u64) -> Option<Arc<ClusterState>> {
+    let mut state = context.handle.watch_state();
+    let is_over =
+        |state: &Arc<ClusterState>| state.freezes().iter().all(|freeze| freeze.new.request != request);
+    Some(tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await.ok()?.ok()?.clone())
+}
+
+fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::SnapshotStatus {
+    let relatives = state.map().volumes.of_lineage(snapshot.lineage);
+    let clones = relatives.filter(|volume| volume.cloned_from == Some(snapshot.id));
+    proto::SnapshotStatus {
+        snapshot: Some(snapshot.into()),
+        clones: clones.map(|volume| volume.name.clone()).collect(),
+        attached: state.attached(snapshot),
+        content_id: state.content_id(snapshot.id),
+        used_bytes: usage.used_bytes(snapshot),
+        freed_bytes: usage.freed_bytes(snapshot),
+        holds: state.hold_statuses(snapshot.id),
+        is_scheduled: state.is_scheduled(snapshot),
+    }
+}
+
+/// Lists the snapshots of one volume, or of all.
+pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
+    let of = if volume.is_empty() { None } else { Some(context.volume_id(volume).await?) };
+    let (usage, state) = (Usage::count(context).await, context.handle.state());
+    let is_wanted = |other: &&Volume| {
+        other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume))
+            && !is_internal(&other.name)
+    };
+    let mut snapshots: Vec<&Volume> = state.map().volumes.values().filter(is_wanted).collect();
+    snapshots.sort_by_key(|snapshot| (snapshot.snapshot_of, snapshot.id));
+    Ok(proto::ListSnapshotsReply {
+        snapshots: snapshots.into_iter().map(|found| status(&state, found, &usage)).collect(),
+    })
+}
+
+/// Returns the id of a snapshot. One that was just taken through another node may arrive here late.
+async fn find(context: &Context, name: &str) -> Result<VolumeId, ApiError> {
+    match context.named(name).await {
+        Some(_) if !name.contains('@') => Err(ApiError::NeedsSnapshot { name: name.to_owned() }),
+        found => found.ok_or_else(|| ApiError::SnapshotNotFound { name: name.to_owned() }),
+    }
+}
+
+pub async fn delete(context: &Context, name: &str) -> Result<proto::DeleteSnapshotReply, ApiError> {
+    let volume = find(context, name).await?;
+    context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await?;
+    Ok(proto::DeleteSnapshotReply {})
+}
+
+pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Result<proto::Volume, ApiError> {
+    let snapshot = find(context, name).await?;
+    if let Some(volume) = context.handle.state().map().volumes.get(&snapshot).and_then(|one| one.snapshot_of)
+    {
+        super::volumes::check_not_locked(context, volume).await?;
+        if task.is_none() {
+            super::volumes::check_no_saved_guest(context, volume).await?;
+        }
+    }
+    context.propose_volume(in_task(task, Command::RollBack(RollBack { snapshot: snapshot.0 }))).await
+}
+
+pub async fn clone(
+    context: &Context,
+    request: proto::CloneSnapshotRequest,
+) -> Result<proto::Volume, ApiError> {
+    let snapshot = find(context, &request.snapshot).await?;
+    let (name, request) = (request.name, xsan_common::host::random::number());
+    let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
+    context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await
+}
+
+pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {
+    let volume = context.volume_id(name).await?;
+    context.propose_volume(Command::Flatten(Flatten { volume: volume.0 })).await
+}

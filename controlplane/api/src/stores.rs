@@ -1,0 +1,193 @@
+//! Answers requests about object stores and file systems.
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+use xsan_common::host::random;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
+use xsan_control_core::state::error::StateError;
+use xsan_control_core::timing::LEADER_WAIT;
+use xsan_control_raft::clock::unix_ms;
+use xsan_control_raft::handle::ProposeError;
+use xsan_protocol::error::Code;
+use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
+use xsan_trust::Caller;
+
+use super::buckets::newest;
+use super::error::ApiError;
+use super::{Context, mounts, placing, policy};
+use crate::observe::fit::refuse_new_store;
+use crate::observe::footprint::Footprints;
+use crate::observe::status::object_store;
+use crate::observe::survey::Survey;
+use crate::observe::usage::Usage;
+
+/// The feature that needs a level, for the message that refuses it.
+pub const WHAT: &str = "the cluster can store objects and files";
+
+/// Finds the store of a bucket or file system.
+pub(super) fn find<'a>(
+    state: &'a ClusterState,
+    kind: StoreKind,
+    name: &str,
+) -> Result<&'a ObjectStore, ApiError> {
+    let catalog = state.catalog();
+    let (found, code, noun) = match kind {
+        StoreKind::Objects => (
+            catalog.bucket(name).and_then(|bucket| catalog.store(bucket.store)),
+            Code::BucketNotFound,
+            "bucket",
+        ),
+        StoreKind::Files => (
+            catalog.file_system(name).filter(|store| !store.is_snapshot()),
+            Code::FileSystemNotFound,
+            kind.noun(),
+        ),
+    };
+    found.ok_or_else(|| ApiError::Catalog { code, object: format!("{noun} {name}") })
+}
+
+fn status(state: &ClusterState, kind: StoreKind, name: &str) -> Result<ObjectStoreStatus, ApiError> {
+    Ok(object_store(state, find(state, kind, name)?))
+}
+
+/// Commits a command, unless it creates a store whose service would find no space.
+pub async fn propose_if_room(context: &Context, command: Command) -> Result<(), ApiError> {
+    let before = context.handle.state();
+    let mut after = ClusterState::clone(&before);
+    after.apply(&command);
+    if let Some(new) = after.catalog().stores.get(before.catalog().stores.len())
+        && let Some(refusal) = refuse_new_store(&Survey::of_serving(context).await, &after, new)
+    {
+        return Err(ApiError::Refused(refusal));
+    }
+    context.handle.propose_and_apply(command).await?;
+    Ok(())
+}
+
+/// Waits until all data processes refuse the requests of the attachments of a store's volumes that have ended.
+pub async fn wait_fenced(context: &Context, store: u64) -> Result<(), ApiError> {
+    let is_known = |state: &Arc<ClusterState>| {
+        let volumes = state.catalog().store(store).map(|store| [store.metadata_volume, store.data_volume]);
+        let mut fences = state.claims().iter().filter(|claim| claim.node.is_none());
+        !fences.any(|claim| volumes.is_some_and(|volumes| volumes.contains(&claim.volume.0)))
+    };
+    match timeout(LEADER_WAIT, context.handle.watch_state().wait_for(is_known)).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(ApiError::Raft(ProposeError::NoQuorum)),
+    }
+}
+
+pub async fn list(context: &Context) -> proto::ListObjectStoresReply {
+    let state = newest(context).await;
+    let stores = state.catalog().stores.iter().filter(|store| !store.is_snapshot());
+    let mut stores: Vec<_> = stores.map(|store| object_store(&state, store)).collect();
+    stores.sort_by(|a, b| a.name.cmp(&b.name));
+    proto::ListObjectStoresReply { stores }
+}
+
+/// A tenant gets no sizes of a store that also has the buckets of others.
+pub async fn measure(
+    context: &Context,
+    caller: &Caller,
+    request: proto::MeasureStoreRequest,
+) -> Result<proto::Footprint, ApiError> {
+    let proto::MeasureStoreRequest { kind, name } = request;
+    let kind =
+        StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
+    newest(context).await;
+    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+    let store = find(&survey.state, kind, &name)?;
+    let [data, metadata] =
+        [store.data_volume, store.metadata_volume].map(|id| &survey.state.map().volumes[&VolumeId(id)]);
+    let is_own = survey.state.catalog().buckets_in(store.id).all(|bucket| caller.rights.covers(&bucket.name));
+    let usage = if is_own { usage } else { Usage::default() };
+    Ok(Footprints::new(&survey, &usage).of(data, Some(metadata)))
+}
+
+pub async fn create_file_system(
+    context: &Context,
+    request: proto::CreateFileSystemRequest,
+) -> Result<ObjectStoreStatus, ApiError> {
+    /// A node whose state lags behind would count in vain for ever.
+    const COUNTS_MAX: u32 = 16;
+    let name = request.name.clone();
+    for counts in 1.. {
+        let stores_max = super::quotas::stores_max(context, &name).await?;
+        let add = AddFileSystem {
+            file_system: Some(request.clone()),
+            created_unix_ms: unix_ms(),
+            request: random::number(),
+            default_replica_count: context.default_replica_count.into(),
+            stores_max,
+        };
+        match propose_if_room(context, placing::on_live_nodes(context, Command::AddFileSystem(add)).await?)
+            .await
+        {
+            Ok(_) => break,
+            Err(ApiError::Refused(refusal))
+                if refusal == StateError::CountOutdated.into() && counts < COUNTS_MAX => {}
+            Err(error) => return Err(error),
+        }
+    }
+    status(&context.handle.state(), StoreKind::Files, &name)
+}
+
+pub async fn delete_file_system(
+    context: &Context,
+    proto::DeleteFileSystemRequest { store, force }: proto::DeleteFileSystemRequest,
+) -> Result<proto::DeleteFileSystemReply, ApiError> {
+    if !force {
+        let state = newest(context).await;
+        match state.catalog().store(store) {
+            Some(known) if known.kind() == StoreKind::Files => {
+                mounts::check_unmounted(context, &known.name).await?;
+                for snapshot in
+                    Vec::from_iter(state.file_snapshots(known).filter(|one| state.is_scheduled(one.data)))
+                {
+                    mounts::check_unmounted(context, &snapshot.name).await?;
+                }
+            }
+            // Ids are map versions. This node may not have seen the store yet, so it cannot ask for its mounts.
+            None if store > state.version().0 => {
+                return Err(ApiError::Catalog {
+                    code: Code::FileSystemNotFound,
+                    object: format!("file system {store}"),
+                });
+            }
+            _ => {}
+        }
+    }
+    let remove = proto::DeleteFileSystemRequest { store, force: false };
+    context.handle.propose_and_apply(Command::RemoveFileSystem(remove)).await?;
+    Ok(proto::DeleteFileSystemReply {})
+}
+
+pub async fn set_policy(
+    context: &Context,
+    request: proto::SetStorePolicyRequest,
+) -> Result<proto::SetStorePolicyReply, ApiError> {
+    let proto::SetStorePolicyRequest { kind, name, policy, dry_run, related, delete_snapshots } = request;
+    let kind =
+        StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
+    let state = newest(context).await;
+    let store = find(&state, kind, &name)?.id;
+    let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
+    let snapshots = policy::expiring(&state, &command, &delete_snapshots);
+    if dry_run {
+        let (_, moves) = policy::dry_run(context, &state, &command).await?;
+        let mut after = ClusterState::clone(&state);
+        after.apply(&command);
+        return Ok(proto::SetStorePolicyReply {
+            store: Some(status(&after, kind, &name)?),
+            moves,
+            snapshots,
+        });
+    }
+    policy::check_fit(context, &command).await?;
+    context.handle.propose_and_apply(policy::sparing(&state, command, delete_snapshots)).await?;
+    let store = Some(status(&context.handle.state(), kind, &name)?);
+    Ok(proto::SetStorePolicyReply { store, moves: Vec::new(), snapshots })
+}

@@ -1,0 +1,203 @@
+//! The table of the changes that the page makes. Each is one call of the API, and returns the view of the CLI's.
+//!
+//! `fields` reads the request, and `identities` checks its names. The other files have the handlers.
+//!
+//! Invariant: a request with `dry_run` changes nothing. `change!` makes it a `Trial`, and `plan!` the API's own dry run.
+
+mod fields;
+mod identities;
+mod nodes;
+mod nvme;
+mod objects;
+mod policies;
+mod protection;
+mod stores;
+mod users;
+mod volumes;
+
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use serde_json::{Map, Value};
+use xsan_control_api::observe::{Context, fan_out};
+use xsan_control_raft::trial::Trial;
+use xsan_protocol::error::Code;
+use xsan_rpc::calls::Rule;
+
+use super::caller::{Caller, Failure};
+use fields::Fields;
+
+type Outcome = Result<Value, Failure>;
+
+/// A request whose role is checked.
+struct Action {
+    caller: Caller,
+    rule: &'static Rule,
+    fields: Fields,
+    dry_run: bool,
+}
+
+impl Action {
+    /// Reads a name that a tenant must own.
+    fn own(&mut self, field: &str, noun: &str) -> Result<String, Failure> {
+        let name = self.fields.text(field)?;
+        self.caller.admit_name(self.rule, noun, &name)?;
+        Ok(name)
+    }
+
+    /// Begins a dry run, on the leader's newest state.
+    async fn trial(&self) -> Result<(Trial, Context), Failure> {
+        let (trial, real) = (Trial::default(), &self.caller.context);
+        fan_out::catch_up(real).await.ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
+        let context = Context { handle: real.handle.for_trial(&trial), ..real.clone() };
+        Ok((trial, context))
+    }
+}
+
+/// Ends the reading of the fields, and returns from the present function in a dry run.
+macro_rules! end_dry_run {
+    ($action:ident) => {
+        $action.fields.finish()?;
+        if $action.dry_run {
+            return Ok(serde_json::json!({ "dry_run": true }));
+        }
+    };
+}
+
+/// Makes a call of the API that has no dry run of its own.
+macro_rules! change {
+    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+        let message = $message;
+        $action.fields.finish()?;
+        if $action.dry_run {
+            let request = $action.caller.request(stringify!($call), message)?;
+            let (trial, context) = futures::FutureExt::boxed($action.trial()).await?;
+            let handler = xsan_protocol::proto::cluster_server::Cluster::$method(&context, request);
+            trial.run(Box::pin(async { handler.await.map(drop) })).await?;
+            return Ok(serde_json::json!({ "dry_run": true }));
+        }
+        super::super::caller::call!($action.caller, $call, $method, message)
+    }};
+}
+
+/// Makes a call of the API whose message says whether it is a dry run.
+macro_rules! plan {
+    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+        let message = $message;
+        $action.fields.finish()?;
+        super::super::caller::call!($action.caller, $call, $method, message)
+    }};
+}
+use {change, end_dry_run, plan};
+
+/// Each row has the name of an action, the call whose role it needs, and its handler.
+macro_rules! actions {
+    ($( $name:ident: $service:ident $call:ident => $handler:path; )+) => {
+        const ACTIONS: &[(&str, &str, &str)] = &[$((stringify!($name), stringify!($service), stringify!($call))),+];
+
+        fn dispatch(name: &str, action: Action) -> futures::future::BoxFuture<'static, Outcome> {
+            match name {
+                $(stringify!($name) => Box::pin($handler(action)),)+
+                _ => unreachable!("`run` has found the name in the same table"),
+            }
+        }
+    };
+}
+
+actions! {
+    create_volume: Cluster CreateVolume => volumes::create;
+    grow_volume: Cluster ResizeVolume => volumes::grow;
+    rename_volume: Cluster RenameVolume => volumes::rename;
+    limit_volume: Cluster LimitVolume => volumes::limit;
+    set_policy: Cluster SetVolumePolicy => volumes::set_policy;
+    delete_volume: Cluster DeleteVolume => volumes::delete;
+    create_snapshot: Cluster CreateSnapshots => volumes::create_snapshot;
+    delete_snapshot: Cluster DeleteSnapshot => volumes::delete_snapshot;
+    clone_snapshot: Cluster CloneSnapshot => volumes::clone_snapshot;
+    roll_back_volume: Cluster RollBackVolume => volumes::roll_back;
+    flatten_volume: Cluster FlattenVolume => volumes::flatten;
+    create_policy: Cluster CreatePolicy => policies::create;
+    change_policy: Cluster ApplyPolicyChange => policies::set;
+    delete_policy: Cluster DeletePolicy => policies::delete;
+    set_maintenance: Cluster SetMaintenance => nodes::set_maintenance;
+    remove_node: Cluster RemoveNode => nodes::remove;
+    create_token: Cluster CreateToken => nodes::create_token;
+    add_device: Cluster ChangeDevice => nodes::add_device;
+    remove_device: Cluster ChangeDevice => nodes::remove_device;
+    replace_device: Cluster ChangeDevice => nodes::replace_device;
+    cancel_task: Cluster CancelTask => nodes::cancel_task;
+    create_bucket: Cluster CreateBucket => stores::create_bucket;
+    change_bucket: Objects ChangeBucket => objects::change_bucket;
+    delete_bucket: Objects DeleteBucket => objects::delete_bucket;
+    download_object: Objects GetObject => objects::download;
+    share_object: Objects GetObject => objects::share;
+    delete_object: Objects DeleteObject => objects::delete;
+    set_store_policy: Cluster SetStorePolicy => stores::set_policy;
+    create_file_system: Cluster CreateFileSystem => stores::create_file_system;
+    delete_file_system: Cluster DeleteFileSystem => stores::delete_file_system;
+    create_file_snapshot: Cluster CreateFileSnapshot => stores::create_snapshot;
+    delete_file_snapshot: Cluster DeleteFileSnapshot => stores::delete_snapshot;
+    roll_back_file_system: Cluster RollBackFileSystem => stores::roll_back;
+    create_user: Cluster CreateUser => users::create;
+    delete_user: Cluster DeleteUser => users::delete;
+    create_key: Cluster CreateKey => users::create_key;
+    delete_key: Cluster DeleteKey => users::delete_key;
+    set_quota: Cluster SetTenantQuota => users::set_quota;
+    delete_quota: Cluster DeleteTenantQuota => users::delete_quota;
+    add_nvme_host: Cluster AddNvmeHost => nvme::add_host;
+    show_nvme_host: Cluster GetNvmeHost => nvme::show_host;
+    delete_nvme_host: Cluster DeleteNvmeHost => nvme::delete_host;
+    export_volume: Cluster ExportVolume => nvme::export;
+    unexport_volume: Cluster UnexportVolume => nvme::unexport;
+    create_backup_schedule: Cluster SetBackupSchedule => protection::create_schedule;
+    run_backup_schedule: Cluster RunBackupSchedule => protection::run_schedule;
+    delete_backup_schedule: Cluster DeleteBackupSchedule => protection::delete_schedule;
+    create_peer_token: Cluster CreatePeerToken => protection::create_peer_token;
+    add_peer: Cluster AddPeer => protection::add_peer;
+    delete_peer: Cluster DeletePeer => protection::delete_peer;
+    create_mirror: Cluster CreateMirror => protection::create_mirror;
+    change_mirror: Cluster ChangeMirror => protection::change_mirror;
+    sync_mirror: Cluster ChangeMirror => protection::sync_mirror;
+    promote_mirror: Cluster PromoteMirror => protection::promote_mirror;
+    delete_mirror: Cluster DeleteMirror => protection::delete_mirror;
+}
+
+fn rules() -> impl Iterator<Item = (&'static str, &'static Rule)> {
+    ACTIONS.iter().map(|(name, service, call)| (*name, super::caller::rule(service, call)))
+}
+
+/// Names the actions that the caller's role allows. The page shows only their buttons.
+pub fn allowed(caller: &Caller) -> Vec<&'static str> {
+    let (who, may_change) = (caller.identify(), caller.may_change());
+    rules().filter(|(_, rule)| may_change && rule.allows(&who)).map(|(name, _)| name).collect()
+}
+
+pub async fn run(
+    caller: Caller,
+    body: Result<Json<Map<String, Value>>, JsonRejection>,
+) -> Result<Json<Value>, Failure> {
+    caller.check_ticket().await?;
+    let Json(body) = body.map_err(|rejection| Failure::new(Code::InvalidArgument, rejection.body_text()))?;
+    let mut fields = Fields::new(body);
+    let (wanted, dry_run) = (fields.text("action")?, fields.flag("dry_run")?);
+    let unknown = || Failure::new(Code::InvalidArgument, format!("action {wanted:?} is unknown"));
+    let (name, rule) = rules().find(|(name, _)| *name == wanted).ok_or_else(unknown)?;
+    caller.admit_to(rule)?;
+    let identities = identities::check(&caller, &mut fields).await?;
+    let mut answer = dispatch(name, Action { caller, rule, fields, dry_run }).await?;
+    if let Some(answer) = answer.as_object_mut().filter(|_| dry_run) {
+        answer.insert("identities".to_owned(), serde_json::json!(identities));
+    }
+    Ok(Json(answer))
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_rpc::calls::Need;
+
+    #[test]
+    fn no_action_is_open_to_viewers() {
+        for (name, rule) in super::rules() {
+            assert!(matches!(rule.need, Need::Tenant | Need::Operator), "{name}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The actions that the service of a bucket carries out, and the links to its objects.
+
+use std::time::Duration;
+
+use rusty_s3::{S3Action, UrlStyle};
+use serde_json::json;
+use xsan_client::view::bucket::NewKeyView;
+use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{self, AccessKey, MetaProcess};
+use xsan_trust::audit::Begun;
+
+use super::fields::invalid;
+use super::{Action, Outcome, end_dry_run};
+use crate::caller::{Caller, Failure, call};
+use crate::transfers::Wanted;
+
+/// S3 refuses a longer validity.
+const SHARE_MS_MAX: u64 = 7 * 86_400_000;
+
+pub(super) async fn gateways(caller: &Caller) -> Result<Vec<MetaProcess>, Failure> {
+    Ok(call!(caller, ListGateways, list_gateways, proto::ListGatewaysRequest {}).gateways)
+}
+
+/// Records the user of a change. The service sees only this node.
+async fn audit(action: &Action, call: &str, request: String) -> Begun {
+    action.caller.context.security.audit.begin(&action.caller.identify(), call, &request).await
+}
+
+pub(super) async fn change_bucket(mut action: Action) -> Outcome {
+    let request = proto::ChangeBucketRequest {
+        name: action.fields.text("name")?,
+        is_public: action.fields.optional("is_public")?,
+        quota_bytes: action.fields.limit_bytes("quota")?,
+        removes_access_policy: false,
+    };
+    let bucket = action.caller.bucket("ChangeBucket", &request.name).await?;
+    if action.dry_run {
+        bucket.usage().await?;
+        if request.is_public == Some(true)
+            && action.caller.context.handle.state().catalog().blocks_public_access
+        {
+            let problem =
+                "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
+            return Err(Failure::new(Code::InvalidArgument, format!("bucket {}: {problem}", request.name)));
+        }
+    }
+    end_dry_run!(action);
+    let audited = audit(&action, "ChangeBucket", format!("{request:?}")).await;
+    let result = bucket.change(request).await;
+    audited.end(result.as_ref().err().map(|error| error.code()));
+    result?;
+    Ok(json!({ "changed": bucket.name() }))
+}
+
+pub(super) async fn delete_bucket(mut action: Action) -> Outcome {
+    let name = action.fields.text("name")?;
+    let bucket = action.caller.bucket("DeleteBucket", &name).await?;
+    if action.dry_run {
+        let usage = bucket.usage().await?;
+        if usage.object_count + usage.earlier_count > 0 {
+            return Err(Failure::new(Code::BucketNotEmpty, format!("bucket {name} has objects or versions")));
+        }
+    }
+    end_dry_run!(action);
+    let audited = audit(&action, "DeleteBucket", format!("name: {name:?}")).await;
+    let result = bucket.delete_bucket().await;
+    audited.end(result.as_ref().err().map(|error| error.code()));
+    result?;
+    Ok(json!({ "deleted": name }))
+}
+
+pub(super) async fn delete(mut action: Action) -> Outcome {
+    let (name, key) = (action.fields.text("bucket")?, action.fields.text("key")?);
+    let bucket = action.caller.bucket("DeleteObject", &name).await?;
+    let (seen, present) = (action.fields.optional::<u64>("modified_unix_ms")?, bucket.info(&key).await?);
+    if seen.is_some_and(|seen| present.siblings.first().is_some_and(|newest| newest.modified_unix_ms != seen))
+    {
+        return Err(super::identities::replaced("object", &key));
+    }
+    end_dry_run!(action);
+    bucket.delete(&key, &[]).await?;
+    Ok(json!({ "deleted": key }))
+}
+
+/// Returns the address from which the browser saves the object.
+pub(super) async fn download(mut action: Action) -> Outcome {
+    let wanted = Wanted {
+        bucket: action.fields.text("bucket")?,
+        key: action.fields.text("key")?,
+        version: action.fields.optional("version")?,
+    };
+    // The page cannot show an error of the download itself.
+    wanted.open(&action.caller).await?;
+    end_dry_run!(action);
+    let grant = action.caller.grants.add(action.caller.peer.clone(), wanted);
+    Ok(json!({ "url": format!("/api/download?grant={grant}") }))
+}
+
+/// Returns a key with its secret, if the caller sees it and it may use the bucket.
+async fn signing_key(caller: &Caller, name: &str, bucket: &str) -> Result<AccessKey, Failure> {
+    let seen = call!(caller, ListKeys, list_keys, proto::ListKeysRequest {}).keys;
+    let is_seen =
+        |key: &AccessKey| seen.iter().any(|one| one.name == name && one.access_key == key.access_key);
+    let state = caller.context.handle.state();
+    let found = state.catalog().keys.iter().find(|key| is_seen(key) && key.allows(bucket)).cloned();
+    found.ok_or_else(|| Failure::new(Code::NotFound, format!("you have no key {name} for bucket {bucket}")))
+}
+
+/// Returns a presigned URL of S3. It ends at its time, or with its key.
+pub(super) async fn share(mut action: Action) -> Outcome {
+    let (name, key) = (action.fields.text("bucket")?, action.fields.text("key")?);
+    let (signer, expires_ms): (_, u64) =
+        (action.fields.text("signer")?, action.fields.or_default("expires_ms")?);
+    if !(1000..=SHARE_MS_MAX).contains(&expires_ms) {
+        return Err(invalid("the validity of a link", &"must be between 1 second and 7 days"));
+    } else if key.starts_with('/') || key.split('/').any(|part| matches!(part, "." | "..")) {
+        return Err(invalid(
+            "key",
+            &"cannot be part of a link, because it begins with / or has the part . or ..",
+        ));
+    }
+    action.caller.bucket("GetObject", &name).await?.info(&key).await?;
+    let access = signing_key(&action.caller, &signer, &name).await?;
+    let gateways = gateways(&action.caller).await?;
+    let bucket = NewKeyView::of(&access, &gateways).endpoint.and_then(|endpoint| {
+        rusty_s3::Bucket::new(endpoint.parse().ok()?, UrlStyle::Path, name.clone(), "us-east-1".to_owned())
+            .ok()
+    });
+    let bucket = bucket.ok_or_else(|| Failure::new(Code::ServiceAbsent, "no node serves S3"))?;
+    end_dry_run!(action);
+    let request = format!("bucket: {name:?}, key: {key:?}, signer: {signer:?}, expires_ms: {expires_ms}");
+    audit(&action, "ShareObject", request).await.end(None);
+    let credentials = rusty_s3::Credentials::new(access.access_key, access.secret_key);
+    let url = bucket.get_object(Some(&credentials), &key).sign(Duration::from_millis(expires_ms));
+    Ok(json!({ "url": url.as_str(), "expires_unix_ms": unix_ms() + expires_ms }))
+}

@@ -1,0 +1,84 @@
+//! Makes one backup of a schedule, with the rights of this node.
+
+use std::num::NonZero;
+use std::sync::Arc;
+
+use xsan_client::{ControlClient, Options};
+use xsan_protocol::proto::{BackupPlan, BackupResult, BackupSchedule};
+use xsan_rpc::Dialer;
+use xsan_transfer::backup::{self, CreateOptions, Passphrase, Place, S3Keys, S3Settings};
+use xsan_transfer::{HttpSettings, Monitor, Notice, Observer, TransferError};
+
+use super::{Surroundings, report};
+
+/// Writes the notices of a backup to the log.
+struct Log(String);
+
+impl Observer for Log {
+    fn on_notice(&self, notice: Notice<'_>) {
+        match notice {
+            Notice::Note(text) => tracing::info!("backup schedule {}: {text}", self.0),
+            Notice::Warning(text) => tracing::warn!("backup schedule {}: {text}", self.0),
+            // The result has these.
+            _ => {}
+        }
+    }
+}
+
+fn options(plan: BackupPlan, surroundings: &Surroundings) -> CreateOptions {
+    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let keys = given(plan.access_key).zip(given(plan.secret_key));
+    let variable = |name: &str| Some((name.to_owned(), given(std::env::var(name).ok()?)?));
+    let proxies = HttpSettings::PROXY_VARIABLES.into_iter().filter_map(variable);
+    let s3 = S3Settings {
+        endpoint: given(plan.endpoint),
+        region: given(plan.region),
+        keys: keys.map(|(access_key_id, secret_access_key)| S3Keys {
+            access_key_id,
+            secret_access_key,
+            session_token: None,
+        }),
+        http: HttpSettings {
+            ca_bundle: given(plan.ca_bundle).map(Into::into),
+            proxy_variables: proxies.collect(),
+        },
+    };
+    let place = Place {
+        repository: plan.repository.into(),
+        s3,
+        passphrase: given(plan.passphrase).map(Passphrase::new),
+    };
+    CreateOptions {
+        chain_max: u16::try_from(plan.chain_max).unwrap_or(u16::MAX),
+        keep: NonZero::new(plan.keep),
+        new_repository: plan.new_repository,
+        temporary_directory: surroundings.data_dir.clone(),
+        ..CreateOptions::new(plan.volumes, place)
+    }
+}
+
+fn describe(error: &TransferError) -> String {
+    format!("error {:?}: {error}", error.code())
+}
+
+pub async fn run(surroundings: Surroundings, schedule: BackupSchedule) {
+    let (name, appointment) = (schedule.name().to_owned(), schedule.worker.unwrap_or_default().appointment);
+    let client = ControlClient::new(vec![surroundings.control.into()], Options::default());
+    let client = client.with_dialer(Dialer::Node(surroundings.trust.clone()));
+    let (monitor, options) = (
+        Monitor::new(Arc::new(Log(name.clone()))),
+        options(schedule.plan.unwrap_or_default(), &surroundings),
+    );
+    let (point, problem) = match Box::pin(backup::create(&client, &monitor, options)).await {
+        Ok(saved) => {
+            let problem = saved.iter().find_map(|one| one.problem.as_ref()).map(describe);
+            let problem = problem.map(|problem| format!("it is saved, but older points stay: {problem}"));
+            (saved.first().map(|one| one.point.id.clone()).unwrap_or_default(), problem.unwrap_or_default())
+        }
+        Err(error) => (String::new(), describe(&error)),
+    };
+    tracing::info!(point, problem, "backup schedule {name} has ended a backup");
+    let result = BackupResult { name, appointment, point, problem };
+    // A refusal means that the schedule was deleted.
+    let _ = report(|| async { surroundings.work.clone().report_backup(result.clone()).await }).await;
+}
