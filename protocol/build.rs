@@ -2,6 +2,9 @@
 
 use std::error::Error;
 
+use heck::ToSnakeCase;
+use prost_build::{Method, Service, ServiceGenerator};
+
 /// Their own `Debug` leaves out the secrets.
 const WITH_SECRETS: [&str; 8] = [
     "AddNvmeHostRequest",
@@ -13,6 +16,30 @@ const WITH_SECRETS: [&str; 8] = [
     "JoinRequest",
     "PairRequest",
 ];
+
+/// Passes the calls of each service to the macro of `grpc/stubs.rs`.
+struct ListOfCalls;
+
+impl ServiceGenerator for ListOfCalls {
+    fn generate(&mut self, Service { name, package, methods, .. }: Service, code: &mut String) {
+        let module = name.to_snake_case();
+        *code +=
+            &format!("service! {{ {name}, {module}_client::{name}Client, {module}_server::{name}Server;");
+        for method in methods {
+            let kind = match (method.client_streaming, method.server_streaming) {
+                (false, false) => "unary",
+                (false, true) => "server_streaming",
+                (true, false) => "client_streaming",
+                (true, true) => "streaming",
+            };
+            let Method { name: function, proto_name: call, input_type, output_type, .. } = method;
+            *code += &format!(
+                r#"{kind} {function} {call} "/{package}.{name}/{call}" ({input_type}) -> {output_type};"#
+            );
+        }
+        *code += "}";
+    }
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -28,7 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config
         .bytes(with_data.map(|name| format!(".xsan.v1.{name}.data")))
         .skip_debug(WITH_SECRETS.map(|name| format!(".xsan.v1.{name}")))
-        .service_generator(tonic_prost_build::configure().generate_default_stubs(true).service_generator())
+        .service_generator(Box::new(ListOfCalls))
         .compile_fds(descriptors)?;
     Ok(())
 }

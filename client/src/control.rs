@@ -8,21 +8,11 @@
 //! - A client with several addresses sends a change only to a node that has just answered.
 //! - No call takes longer than `Options::deadline`.
 
-/// Makes the call of the API with this name.
-macro_rules! call {
-    ($client:expr, $effect:ident, $name:ident, $request:expr) => {
-        $client.call(Effect::$effect, $request, |channel, request| async move {
-            cluster(channel).$name(request).await
-        })
-    };
-}
-
 mod buckets;
 mod hosts;
 mod mirrors;
 mod nodes;
-mod nvme;
-mod quotas;
+mod plain;
 mod security;
 mod stores;
 mod tasks;
@@ -39,7 +29,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 use xsan_protocol::backoff::Backoff;
+use xsan_protocol::calls::{self, ClusterCall, Effect};
 use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed, Call};
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto;
 use xsan_protocol::proto::cluster_client::ClusterClient;
@@ -83,17 +75,6 @@ impl Default for Options {
             unreachable_deadline: Duration::from_secs(3),
         }
     }
-}
-
-/// The effect of running a call twice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Effect {
-    /// The call changes nothing.
-    Read,
-    /// A second run leads to the same result, so the call may always be repeated.
-    Repeatable,
-    /// A second run is refused or makes another change.
-    Once,
 }
 
 /// A client of one cluster. Clones share its connections.
@@ -141,10 +122,6 @@ struct Earlier {
     in_doubt: Option<Address>,
     /// The last refusal whose cause may end by itself, such as a missing quorum.
     refusal: Option<Refusal>,
-}
-
-fn cluster(channel: Channel) -> ClusterClient<Channel> {
-    ClusterClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX)
 }
 
 impl ControlClient {
@@ -223,48 +200,54 @@ impl ControlClient {
 
     /// Joins the cluster. The call may be repeated: a node that has never served gets the same id again.
     pub async fn join(&self, request: proto::JoinRequest) -> Result<proto::JoinReply, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            RaftClient::new(channel).join(request).await
-        })
-        .await
+        self.call_as::<calls::Join>(Effect::Repeatable, request).await
+    }
+
+    fn call<C: ClusterCall>(
+        &self,
+        request: C::Request,
+    ) -> impl Future<Output = Result<C::Reply, ClientError>> {
+        self.call_as::<C>(C::EFFECT, request)
+    }
+
+    /// For a call whose effect depends on its request.
+    async fn call_as<C: Call>(&self, effect: Effect, request: C::Request) -> Result<C::Reply, ClientError> {
+        Ok(self.send(effect, AnyRequest::of::<C>(&request)).await?.of::<C>())
     }
 
     /// Tries one node after the other until one answers, a refusal is final, or the deadline has passed.
-    async fn call<Q, T, F, Fut>(&self, effect: Effect, request: Q, ask: F) -> Result<T, ClientError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Q) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let begin = Instant::now();
-        let deadline = begin + self.options.deadline;
-        let mut backoff = BACKOFF;
-        let mut earlier = Earlier::default();
-        loop {
-            match self.round(effect, &request, &ask, deadline, &mut earlier).await {
-                Ok(answer) => return Ok(answer),
-                Err(RoundError::Final(error)) => return Err(self.final_error(error, earlier)),
-                Err(RoundError::Retry { error, at_once }) => {
-                    let last = match error {
-                        ClientError::Unreachable { .. } => {
-                            deadline.min(begin + self.options.unreachable_deadline)
+    fn send(&self, effect: Effect, request: AnyRequest) -> Boxed<'_, Result<AnyReply, ClientError>> {
+        Box::pin(async move {
+            let begin = Instant::now();
+            let deadline = begin + self.options.deadline;
+            let mut backoff = BACKOFF;
+            let mut earlier = Earlier::default();
+            loop {
+                match self.round(effect, &request, deadline, &mut earlier).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(RoundError::Final(error)) => return Err(self.final_error(error, earlier)),
+                    Err(RoundError::Retry { error, at_once }) => {
+                        let last = match error {
+                            ClientError::Unreachable { .. } => {
+                                deadline.min(begin + self.options.unreachable_deadline)
+                            }
+                            _ => deadline,
+                        };
+                        let delay = backoff.next_delay();
+                        if Instant::now() + delay >= last {
+                            return Err(self.final_error(error, earlier));
                         }
-                        _ => deadline,
-                    };
-                    let delay = backoff.next_delay();
-                    if Instant::now() + delay >= last {
-                        return Err(self.final_error(error, earlier));
-                    }
-                    if !at_once {
-                        sleep(delay).await;
-                    }
-                    // The sleep may have taken longer than planned.
-                    if Instant::now() >= deadline {
-                        return Err(self.final_error(error, earlier));
+                        if !at_once {
+                            sleep(delay).await;
+                        }
+                        // The sleep may have taken longer than planned.
+                        if Instant::now() >= deadline {
+                            return Err(self.final_error(error, earlier));
+                        }
                     }
                 }
             }
-        }
+        })
     }
 
     /// Returns the error of a whole call.
@@ -281,19 +264,13 @@ impl ControlClient {
 
     /// Tries each node once, while there is time.
     /// The error of a node that answers takes precedence over a failed connection.
-    async fn round<Q, T, F, Fut>(
+    async fn round(
         &self,
         effect: Effect,
-        request: &Q,
-        ask: &F,
+        request: &AnyRequest,
         deadline: Instant,
         earlier: &mut Earlier,
-    ) -> Result<T, RoundError>
-    where
-        Q: Clone,
-        F: Fn(Channel, Q) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+    ) -> Result<AnyReply, RoundError> {
         let addresses = self.addresses();
         let in_doubt = &mut earlier.in_doubt;
         let mut unreachable = None;
@@ -302,8 +279,7 @@ impl ControlClient {
             if Instant::now() >= deadline && (error.is_some() || unreachable.is_some()) {
                 break;
             }
-            let ask = |channel| ask(channel, request.clone());
-            let failure = match self.attempt(address, effect, deadline, others, ask).await {
+            let failure = match self.attempt(address, effect, deadline, others, request).await {
                 Ok(answer) => {
                     self.prefer(address);
                     return Ok(answer);
@@ -366,17 +342,14 @@ impl ControlClient {
     }
 
     /// Sends the request to the node at `address`, and leaves time for `others` further nodes.
-    async fn attempt<T, Fut>(
+    async fn attempt(
         &self,
         address: &Address,
         effect: Effect,
         deadline: Instant,
         others: u32,
-        ask: impl FnOnce(Channel) -> Fut,
-    ) -> Result<T, AttemptError>
-    where
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+        request: &AnyRequest,
+    ) -> Result<AnyReply, AttemptError> {
         let left = || deadline.saturating_duration_since(Instant::now());
         let too_late = || AttemptError::NoConnection("no connection in time".to_owned());
         let connecting = timeout(time_share(left(), others), self.channel(address));
@@ -389,8 +362,8 @@ impl ControlClient {
         if wait.is_zero() {
             return Err(too_late());
         }
-        let status = match timeout(wait, ask(channel)).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+        let status = match timeout(wait, request.send(channel)).await {
+            Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
             Err(_) => {
                 self.forget(address);
@@ -419,8 +392,8 @@ impl ControlClient {
 
     /// Checks that a node answers. The kernel accepts connections for a process that hangs.
     async fn probe(&self, address: &Address, channel: Channel, wait: Duration) -> Result<(), AttemptError> {
-        let request = proto::GetMapRequest { only_nodes: true };
-        let failure = match timeout(wait, cluster(channel).get_map(request)).await {
+        let request = AnyRequest::of::<calls::GetMap>(&proto::GetMapRequest { only_nodes: true });
+        let failure = match timeout(wait, request.send(channel)).await {
             Ok(Err(status)) if is_transport(&status) => AttemptError::NoConnection(root_cause(&status)),
             Ok(_) => return Ok(()),
             Err(_) => AttemptError::Silent(wait),

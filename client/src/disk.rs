@@ -21,6 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::limits::IO_TIMEOUT;
 use xsan_protocol::units::{BLOCK_SIZE, SECTOR_SIZE};
 use xsan_rpc::Dialer;
@@ -214,15 +215,17 @@ impl Disk {
     }
 
     /// Like [`Disk::open`], also in a secure cluster. [`crate::ControlClient::dialer`] returns the `dialer`.
-    pub async fn open_with(
-        dialer: &Dialer,
+    pub fn open_with<'a>(
+        dialer: &'a Dialer,
         address: SocketAddr,
-        name: &str,
-        since: Option<&str>,
-    ) -> Result<Self, DiskError> {
-        let (reader, writer) = connect::split(connect::connect(dialer, address).await?)?;
-        let disk = Self::start(reader, writer, name, since).await?;
-        Ok(Self { address: Some(address), ..disk })
+        name: &'a str,
+        since: Option<&'a str>,
+    ) -> Boxed<'a, Result<Self, DiskError>> {
+        Box::pin(async move {
+            let (reader, writer) = connect::split(connect::connect(dialer, address).await?)?;
+            let disk = Self::start(reader, writer, name, since).await?;
+            Ok(Self { address: Some(address), ..disk })
+        })
     }
 
     /// Like [`Disk::open`], at the first of `addresses` that answers. A node's refusal is final.
@@ -268,12 +271,18 @@ impl Disk {
     }
 
     /// Like [`Disk::open_here`]. With `since`, extents also show what may have changed since that snapshot.
-    pub async fn open_here_since(socket: &Path, name: &str, since: Option<&str>) -> Result<Self, DiskError> {
-        let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
-        let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let (mut reader, mut writer) = stream.into_split();
-        greet(&mut reader, &mut writer).await?;
-        Self::start(Box::new(reader), Box::new(writer), name, since).await
+    pub fn open_here_since<'a>(
+        socket: &'a Path,
+        name: &'a str,
+        since: Option<&'a str>,
+    ) -> Boxed<'a, Result<Self, DiskError>> {
+        Box::pin(async move {
+            let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
+            let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+            let (mut reader, mut writer) = stream.into_split();
+            greet(&mut reader, &mut writer).await?;
+            Self::start(Box::new(reader), Box::new(writer), name, since).await
+        })
     }
 
     async fn start(

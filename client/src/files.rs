@@ -16,8 +16,10 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 use tonic::{Response, Status};
+use xsan_protocol::calls::{self, Effect};
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{PATH_BYTES_MAX, describe};
+use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed, Call};
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::files_client::FilesClient;
 use xsan_protocol::proto::{self, DirectoryEntry, DirectoryQuota, FileInfo, FilePath, FileTime, NewFile};
@@ -36,14 +38,6 @@ type Result<T> = std::result::Result<T, ObjectError>;
 /// Bytes of a path that is too long that its error shows.
 const QUOTE_BYTES: usize = 100;
 const COUNT_POLL: Duration = Duration::from_millis(20);
-
-/// The effect of a call, which decides whether it is repeated after an attempt without a clear answer.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Effect {
-    None,
-    Repeatable,
-    Once,
-}
 
 /// A change of attributes. Those that are `None` stay.
 #[derive(Clone, Copy, Debug, Default)]
@@ -78,8 +72,7 @@ impl Listing {
         let path = self.files.path(&self.path, true).await?;
         let request =
             proto::ListDirectoryRequest { path: Some(path.clone()), after, limit: 0, inode: self.inode };
-        let ask = |mut service: Service, request| async move { service.list_directory(request).await };
-        let page = self.files.call(&path, Effect::None, request, ask).await?;
+        let page = self.files.call::<calls::ListDirectory>(&path, Effect::Read, request).await?;
         self.inode = page.directory.map_or(0, |directory| directory.inode);
         self.after = Some(page.next).filter(|next| *next != 0);
         Ok(Some(page.entries))
@@ -113,8 +106,7 @@ impl FileSystem {
     }
 
     async fn describe(&self, path: FilePath) -> Result<FileInfo> {
-        let ask = |mut service: Service, request| async move { service.describe_file(request).await };
-        self.call(&path, Effect::None, path.clone(), ask).await
+        self.call::<calls::DescribeFile>(&path, Effect::Read, path.clone()).await
     }
 
     /// Returns the listing of a directory, without asking the cluster.
@@ -131,8 +123,12 @@ impl FileSystem {
     ) -> Result<FileInfo> {
         let path = self.path(path.as_ref(), false).await?;
         let request = proto::MakeDirectoryRequest { path: Some(path.clone()), new: Some(new), makes_parents };
-        let ask = |mut service: Service, request| async move { service.make_directory(request).await };
-        self.call(&path, if makes_parents { Effect::Repeatable } else { Effect::Once }, request, ask).await
+        self.call::<calls::MakeDirectory>(
+            &path,
+            if makes_parents { Effect::Repeatable } else { Effect::Once },
+            request,
+        )
+        .await
     }
 
     /// Creates a symbolic link to `target`. With `replaces`, it takes the place of anything but a directory.
@@ -146,16 +142,19 @@ impl FileSystem {
         let (path, target) = (self.path(path.as_ref(), false).await?, self.checked(target.as_ref())?);
         let request =
             proto::MakeSymlinkRequest { path: Some(path.clone()), new: Some(new), target, replaces };
-        let ask = |mut service: Service, request| async move { service.make_symlink(request).await };
-        self.call(&path, if replaces { Effect::Repeatable } else { Effect::Once }, request, ask).await
+        self.call::<calls::MakeSymlink>(
+            &path,
+            if replaces { Effect::Repeatable } else { Effect::Once },
+            request,
+        )
+        .await
     }
 
     /// Gives a file or directory another path, as rename(2). Without `replaces`, that path must not exist.
     pub async fn rename(&self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>, replaces: bool) -> Result<()> {
         let (path, new_path) = (self.path(from.as_ref(), false).await?, self.checked(to.as_ref())?);
         let request = proto::RenameFileRequest { path: Some(path.clone()), new_path, replaces };
-        let ask = |mut service: Service, request| async move { service.rename_file(request).await };
-        self.call(&path, Effect::Once, request, ask).await.map(drop)
+        self.call::<calls::RenameFile>(&path, Effect::Once, request).await.map(drop)
     }
 
     /// Removes a name that is no directory.
@@ -170,8 +169,7 @@ impl FileSystem {
 
     async fn unlink(&self, path: FilePath, is_directory: bool) -> Result<()> {
         let request = proto::RemoveFileRequest { path: Some(path.clone()), is_directory };
-        let ask = |mut service: Service, request| async move { service.remove_file(request).await };
-        self.call(&path, Effect::Once, request, ask).await.map(drop)
+        self.call::<calls::RemoveFile>(&path, Effect::Once, request).await.map(drop)
     }
 
     /// Changes the permissions, the owner or the times. A symbolic link stands for its target.
@@ -187,15 +185,13 @@ impl FileSystem {
             modified,
             attributes: Vec::new(),
         };
-        let ask = |mut service: Service, request| async move { service.change_file(request).await };
-        self.call(&path, Effect::Repeatable, request, ask).await
+        self.call::<calls::ChangeFile>(&path, Effect::Repeatable, request).await
     }
 
     /// Returns the nearest quota at or above a path.
     pub async fn quota(&self, path: impl AsRef<[u8]>) -> Result<DirectoryQuota> {
         let path = self.path(path.as_ref(), true).await?;
-        let ask = |mut service: Service, request| async move { service.get_quota(request).await };
-        self.call(&path, Effect::None, path.clone(), ask).await
+        self.call::<calls::GetQuota>(&path, Effect::Read, path.clone()).await
     }
 
     /// Sets limits of a directory. 0 means no limit, and `None` keeps a limit.
@@ -211,8 +207,7 @@ impl FileSystem {
     ) -> Result<DirectoryQuota> {
         let path = self.path(path.as_ref(), true).await?;
         let request = proto::SetQuotaRequest { path: Some(path.clone()), bytes_max, files_max };
-        let ask = |mut service: Service, request| async move { service.set_quota(request).await };
-        self.call(&path, Effect::Repeatable, request, ask).await
+        self.call::<calls::SetQuota>(&path, Effect::Repeatable, request).await
     }
 
     /// Like [`FileSystem::set_quota`], and returns when the content of the directory is counted.
@@ -264,44 +259,48 @@ impl FileSystem {
             FilePath { file_system: self.name.clone(), path: self.checked(path)?, follows, identity: 0 };
         let identify = || async {
             let request = proto::IdentifyFileSystemRequest { name: self.name.clone() };
-            let ask =
-                |mut service: Service, request| async move { service.identify_file_system(request).await };
-            self.call(&path, Effect::None, request, ask).await.map(|found| found.identity)
+            self.call::<calls::IdentifyFileSystem>(&path, Effect::Read, request)
+                .await
+                .map(|found| found.identity)
         };
         Ok(FilePath { identity: *self.identity.get_or_try_init(identify).await?, ..path })
     }
 
     /// Makes a call about `path` with one request and one reply.
-    async fn call<Q: Clone, T, F: Future<Output = std::result::Result<Response<T>, Status>>>(
-        &self,
-        path: &FilePath,
+    async fn call<C: Call>(&self, path: &FilePath, effect: Effect, request: C::Request) -> Result<C::Reply> {
+        Ok(self.send(path, effect, AnyRequest::of::<C>(&request)).await?.of::<C>())
+    }
+
+    fn send<'a>(
+        &'a self,
+        path: &'a FilePath,
         effect: Effect,
-        request: Q,
-        ask: impl Fn(Service, Q) -> F,
-    ) -> Result<T> {
-        let (gateways, mut attempts) = (self.gateways(), self.attempts());
-        loop {
-            let (address, mut service) =
-                next_node(&mut attempts, false).await.map_err(|e| failed(path, e))?;
-            let mut is_sent = false;
-            let attempt = async {
-                if effect == Effect::Once {
-                    // A node that has failed before this call must not leave the change in doubt.
-                    let root = FilePath { path: Vec::new(), ..path.clone() };
-                    gateways.step(service.describe_file(root)).await?;
+        request: AnyRequest,
+    ) -> Boxed<'a, Result<AnyReply>> {
+        Box::pin(async move {
+            let (gateways, mut attempts) = (self.gateways(), self.attempts());
+            loop {
+                let (address, channel) = attempts.next_channel(false).await.map_err(|e| failed(path, e))?;
+                let mut is_sent = false;
+                let attempt = async {
+                    if effect == Effect::Once {
+                        // A node that has failed before this call must not leave the change in doubt.
+                        let root = FilePath { path: Vec::new(), ..path.clone() };
+                        gateways.step(service(channel.clone()).describe_file(root)).await?;
+                    }
+                    is_sent = effect != Effect::Read;
+                    gateways.step(request.send(channel)).await
+                };
+                match attempt.await {
+                    Ok(reply) => return Ok(reply),
+                    Err(failure) => {
+                        attempts.on_failure(address, failure, is_sent).map_err(|e| failed(path, e))?
+                    }
                 }
-                is_sent = effect != Effect::None;
-                gateways.step(ask(service, request.clone())).await
-            };
-            match attempt.await {
-                Ok(reply) => return Ok(reply.into_inner()),
-                Err(failure) => {
-                    attempts.on_failure(address, failure, is_sent).map_err(|e| failed(path, e))?
+                if effect == Effect::Once && attempts.time_in_doubt().is_some() {
+                    return Err(failed(path, attempts.give_up()));
                 }
             }
-            if effect == Effect::Once && attempts.time_in_doubt().is_some() {
-                return Err(failed(path, attempts.give_up()));
-            }
-        }
+        })
     }
 }

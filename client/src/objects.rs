@@ -20,6 +20,7 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::BUCKET_NAME_BYTES;
 use xsan_protocol::objects::key_problem;
@@ -84,12 +85,8 @@ impl Bucket {
     pub async fn info(&self, key: &str) -> Result<ObjectInfo, ObjectError> {
         let object = self.check(Some(key))?;
         let request = proto::DescribeObjectRequest { bucket: self.name.clone(), key: key.to_owned() };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            false,
-            request,
-            |mut service, request| async move { service.describe_object(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::DescribeObject>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -106,12 +103,8 @@ impl Bucket {
         let object = self.check(None)?;
         let (bucket, prefix, after) = (self.name.clone(), prefix.to_owned(), after.to_owned());
         let request = proto::ListObjectsRequest { bucket, prefix, after, limit: limit.min(1000) };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            false,
-            request,
-            |mut service, request| async move { service.list_objects(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::ListObjects>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -125,12 +118,8 @@ impl Bucket {
         let object = self.check(Some(key))?;
         let (bucket, key, seen) = (self.name.clone(), key.to_owned(), seen.to_vec());
         let request = proto::DeleteObjectRequest { bucket, key, seen, request: request_number() };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            true,
-            request,
-            |mut service, request| async move { service.delete_object(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::DeleteObject>(Target::Bucket(&self.name), true, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -138,12 +127,8 @@ impl Bucket {
     pub async fn usage(&self) -> Result<proto::BucketUsage, ObjectError> {
         let object = self.check(None)?;
         let request = proto::DescribeBucketRequest { name: self.name.clone() };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            false,
-            request,
-            |mut service, request| async move { service.describe_bucket(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::DescribeBucket>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -153,11 +138,10 @@ impl Bucket {
         change: proto::ChangeBucketRequest,
     ) -> Result<proto::BucketUsage, ObjectError> {
         let object = self.check(None)?;
-        let reply = self.client.gateways.call(
+        let reply = self.client.gateways.call::<calls::ChangeBucket>(
             Target::Bucket(&self.name),
             true,
             proto::ChangeBucketRequest { name: self.name.clone(), ..change },
-            |mut service, request| async move { service.change_bucket(request).await },
         );
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
@@ -178,12 +162,8 @@ impl Bucket {
     async fn remove_bucket(&self, lost: bool) -> Result<(), ObjectError> {
         let object = self.check(None)?;
         let request = proto::DeleteBucketRequest { name: self.name.clone(), lost };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            true,
-            request,
-            |mut service, request| async move { service.delete_bucket(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::DeleteBucket>(Target::Bucket(&self.name), true, request);
         match reply.await {
             Ok(proto::DeleteBucketReply {}) => Ok(()),
             // An attempt without an answer has deleted it.

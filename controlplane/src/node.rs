@@ -28,7 +28,7 @@ use xsan_control_api::observe::Context;
 use xsan_control_api::observe::history::History;
 use xsan_control_api::observe::tasks::Progress;
 use xsan_control_api::security::confirm_roster;
-use xsan_control_api::{local, meta, mirrors, schedule};
+use xsan_control_api::{dispatch, local, meta, mirrors, schedule};
 use xsan_control_core::state::command::{AddNode, Command, NewNode};
 use xsan_control_core::timing::RaftTiming;
 use xsan_control_guests::Guests;
@@ -549,7 +549,7 @@ fn serve(
             internal,
             ClusterCheck { digest: settings.cluster.digest(), state: context.handle.watch_state() },
         ))
-        .add_service(ClusterServer::new(context.clone()));
+        .add_service(dispatch::service(context));
     let (trust, main_runtime) = (context.security.trust.clone(), context.runtime.clone());
     raft_runtime.spawn(async move {
         let end = async { drop(stopped.await) };

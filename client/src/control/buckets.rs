@@ -4,23 +4,12 @@
 
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto;
+use xsan_protocol::{calls, proto};
 
-use super::{ControlClient, Effect, cluster};
+use super::{ControlClient, Effect};
 use crate::error::ClientError;
 
 impl ControlClient {
-    /// Creates a bucket, and its object store if that does not exist.
-    pub async fn create_bucket(
-        &self,
-        request: proto::CreateBucketRequest,
-    ) -> Result<proto::BucketStatus, ClientError> {
-        self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).create_bucket(request).await
-        })
-        .await
-    }
-
     /// Lists all buckets, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<proto::BucketStatus>, ClientError> {
         self.buckets_named("").await
@@ -35,21 +24,7 @@ impl ControlClient {
 
     async fn buckets_named(&self, name: &str) -> Result<Vec<proto::BucketStatus>, ClientError> {
         let request = proto::ListBucketsRequest { name: name.to_owned() };
-        let reply = self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).list_buckets(request).await
-        });
-        Ok(reply.await?.buckets)
-    }
-
-    /// Lists the nodes that serve objects. The call waits while xsan-meta starts.
-    ///
-    /// # Errors
-    /// 350 `BucketNotFound`: the cluster has no bucket or key. 357 `ServiceAbsent`: no xsan-meta has started in time.
-    pub async fn list_gateways(&self) -> Result<Vec<proto::MetaProcess>, ClientError> {
-        let reply = self.call(Effect::Read, proto::ListGatewaysRequest {}, |channel, request| async move {
-            cluster(channel).list_gateways(request).await
-        });
-        Ok(reply.await?.gateways)
+        Ok(self.call::<calls::ListBuckets>(request).await?.buckets)
     }
 
     /// Creates an access key for S3. Only this reply contains its secret.
@@ -70,10 +45,7 @@ impl ControlClient {
         if request.read_only || !request.access_key.is_empty() {
             self.require_level(FeatureLevel::BUCKET_RULES, &format!("key {}", request.name)).await?;
         }
-        self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).create_key(request).await
-        })
-        .await
+        self.call::<calls::CreateKey>(request).await
     }
 
     /// Fails unless all nodes have this feature level. `object` is named in the error.
@@ -82,47 +54,5 @@ impl ControlClient {
             true => Ok(()),
             false => Err(ClientError::refused(Code::UpgradeUnfinished, object.to_owned(), "")),
         }
-    }
-
-    /// Lists the access keys, without their secrets.
-    pub async fn list_keys(&self) -> Result<Vec<proto::AccessKey>, ClientError> {
-        let reply = self.call(Effect::Read, proto::ListKeysRequest {}, |channel, request| async move {
-            cluster(channel).list_keys(request).await
-        });
-        Ok(reply.await?.keys)
-    }
-
-    /// Deletes the access key with this name.
-    pub async fn delete_key(&self, name: &str) -> Result<(), ClientError> {
-        let request = proto::DeleteKeyRequest { name: name.to_owned() };
-        let reply = self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).delete_key(request).await
-        });
-        reply.await.map(|proto::DeleteKeyReply {}| ())
-    }
-
-    /// Adds a target for the notifications of buckets, or replaces the one with its name.
-    pub async fn set_webhook(&self, webhook: proto::Webhook) -> Result<(), ClientError> {
-        let reply = self.call(Effect::Repeatable, webhook, |channel, request| async move {
-            cluster(channel).set_webhook(request).await
-        });
-        reply.await.map(drop)
-    }
-
-    /// Lists the webhooks, without their tokens.
-    pub async fn list_webhooks(&self) -> Result<Vec<proto::Webhook>, ClientError> {
-        let reply = self.call(Effect::Read, proto::ListWebhooksRequest {}, |channel, request| async move {
-            cluster(channel).list_webhooks(request).await
-        });
-        Ok(reply.await?.webhooks)
-    }
-
-    /// Deletes a webhook. The notifications that wait for it are dropped.
-    pub async fn delete_webhook(&self, name: &str) -> Result<(), ClientError> {
-        let request = proto::DeleteWebhookRequest { name: name.to_owned() };
-        let reply = self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).delete_webhook(request).await
-        });
-        reply.await.map(drop)
     }
 }

@@ -2,20 +2,12 @@
 
 use std::net::SocketAddr;
 
-use xsan_protocol::proto;
+use xsan_protocol::{calls, proto};
 
-use super::{ControlClient, Effect, cluster};
+use super::{ControlClient, Effect};
 use crate::error::ClientError;
 
 impl ControlClient {
-    pub async fn cluster_status(&self) -> Result<proto::ClusterStatusReply, ClientError> {
-        let request = proto::ClusterStatusRequest {};
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).cluster_status(request).await
-        })
-        .await
-    }
-
     pub async fn get_map(&self) -> Result<proto::ClusterMap, ClientError> {
         self.map(proto::GetMapRequest::default()).await
     }
@@ -26,12 +18,7 @@ impl ControlClient {
     }
 
     async fn map(&self, request: proto::GetMapRequest) -> Result<proto::ClusterMap, ClientError> {
-        self.call(
-            Effect::Read,
-            request,
-            |channel, request| async move { cluster(channel).get_map(request).await },
-        )
-        .await
+        self.call::<calls::GetMap>(request).await
     }
 
     /// Returns the NBD addresses of all nodes, for `Disk::open`. Nodes that are up and answer come first.
@@ -60,95 +47,15 @@ impl ControlClient {
         Ok(())
     }
 
-    /// Returns the status of the node with this name or numeric id.
-    pub async fn get_node(&self, name: &str) -> Result<proto::NodeStatus, ClientError> {
-        let request = proto::GetNodeRequest { name: name.to_owned() };
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).get_node(request).await
-        })
-        .await
-    }
-
-    /// Returns the effects of stopping a node. The plan has a refusal unless the cluster surely goes on.
-    pub async fn plan_stop(&self, node: &str) -> Result<proto::NodePlan, ClientError> {
-        let request = proto::PlanStopRequest { node: node.to_owned() };
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).plan_stop(request).await
-        })
-        .await
-    }
-
     /// Lets the nodes probe each other's ports with full-size packets: all links, or those of one node.
     pub async fn check_network(&self, node: Option<&str>) -> Result<proto::CheckNetworkReply, ClientError> {
         let request = proto::CheckNetworkRequest { node: node.unwrap_or_default().to_owned() };
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).check_network(request).await
-        })
-        .await
-    }
-
-    /// Starts or ends the maintenance of a node.
-    pub async fn set_maintenance(
-        &self,
-        request: proto::SetMaintenanceRequest,
-    ) -> Result<proto::NodePlan, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).set_maintenance(request).await
-        })
-        .await
-    }
-
-    /// Chooses whether the node with this name or id should vote. The leader moves the votes afterwards.
-    pub async fn set_voting(&self, node: &str, voting: proto::Voting) -> Result<(), ClientError> {
-        let request = proto::SetVotingRequest { node: node.to_owned(), voting: voting.into() };
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).set_voting(request).await
-        });
-        reply.await.map(drop)
+        self.call::<calls::CheckNetwork>(request).await
     }
 
     /// Returns a file from which `xsan-node --restore` makes new data directories. It has secrets.
     pub async fn back_up_state(&self) -> Result<proto::BackUpStateReply, ClientError> {
         self.back_up_state_with(proto::BackUpStateRequest::default()).await
-    }
-
-    /// Like [`Self::back_up_state`]. The request says whether `health` should expect further calls.
-    pub async fn back_up_state_with(
-        &self,
-        request: proto::BackUpStateRequest,
-    ) -> Result<proto::BackUpStateReply, ClientError> {
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).back_up_state(request).await
-        })
-        .await
-    }
-
-    /// Returns the end of the logs of the node with this name or id, and its settings.
-    pub async fn read_logs(&self, node: &str) -> Result<proto::ReadLogsReply, ClientError> {
-        let request = proto::ReadLogsRequest { node: node.to_owned() };
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).read_logs(request).await
-        })
-        .await
-    }
-
-    /// Returns what the join of a node would move. Changes nothing.
-    pub async fn plan_join(&self, request: proto::PlanJoinRequest) -> Result<proto::NodePlan, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).plan_join(request).await
-        })
-        .await
-    }
-
-    /// Starts or cancels the removal of a node.
-    pub async fn remove_node(
-        &self,
-        request: proto::RemoveNodeRequest,
-    ) -> Result<proto::NodePlan, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).remove_node(request).await
-        })
-        .await
     }
 
     /// Adds a device to a node, starts its removal, or wraps the keys of the node's devices again.
@@ -161,78 +68,10 @@ impl ControlClient {
     ) -> Result<proto::ChangeDeviceReply, ClientError> {
         let is_addition = matches!(change, proto::change_device_request::Change::Add(_));
         let request = proto::ChangeDeviceRequest { node: node.to_owned(), change: Some(change) };
-        self.call(
+        self.call_as::<calls::ChangeDevice>(
             if is_addition { Effect::Once } else { Effect::Repeatable },
             request,
-            |channel, request| async move { cluster(channel).change_device(request).await },
         )
-        .await
-    }
-
-    pub async fn change_settings(
-        &self,
-        request: proto::ChangeSettingsRequest,
-    ) -> Result<proto::ClusterSettings, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).change_settings(request).await
-        })
-        .await
-    }
-
-    /// Raises the feature level. Returns the new level.
-    pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
-        let request = proto::FinishUpgradeRequest {};
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).finish_upgrade(request).await
-        });
-        Ok(reply.await?.feature_level)
-    }
-
-    /// Requests scrubs of groups.
-    pub async fn start_scrub(
-        &self,
-        request: proto::StartScrubRequest,
-    ) -> Result<proto::StartScrubReply, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).start_scrub(request).await
-        })
-        .await
-    }
-
-    /// Cancels all requested scrubs.
-    pub async fn stop_scrub(
-        &self,
-        request: proto::StopScrubRequest,
-    ) -> Result<proto::StopScrubReply, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).stop_scrub(request).await
-        })
-        .await
-    }
-
-    pub async fn scrub_status(&self) -> Result<proto::ScrubStatusReply, ClientError> {
-        let request = proto::ScrubStatusRequest {};
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).scrub_status(request).await
-        })
-        .await
-    }
-
-    /// Returns the findings of the health checks, the worst first.
-    pub async fn health(&self) -> Result<Vec<proto::Finding>, ClientError> {
-        let request = proto::HealthRequest {};
-        let reply = self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).health(request).await
-        });
-        Ok(reply.await?.findings)
-    }
-
-    /// Returns the events of all nodes, oldest first.
-    pub async fn events(&self) -> Result<proto::ListEventsReply, ClientError> {
-        let request = proto::ListEventsRequest {};
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).list_events(request).await
-        })
         .await
     }
 
@@ -253,9 +92,6 @@ impl ControlClient {
         effect: Effect,
         request: proto::PerfStatsRequest,
     ) -> Result<Vec<proto::NodePerf>, ClientError> {
-        let reply = self.call(effect, request, |channel, request| async move {
-            cluster(channel).perf_stats(request).await
-        });
-        Ok(reply.await?.nodes)
+        Ok(self.call_as::<calls::PerfStats>(effect, request).await?.nodes)
     }
 }

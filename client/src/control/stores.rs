@@ -1,9 +1,10 @@
 //! Calls about object stores and file systems. All of them need feature level 5.
 
+use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind};
 
-use super::{ControlClient, Effect, cluster};
+use super::{ControlClient, Effect};
 use crate::error::ClientError;
 
 fn snapshot_name(name: &str, force: bool) -> proto::FileSnapshotName {
@@ -11,35 +12,6 @@ fn snapshot_name(name: &str, force: bool) -> proto::FileSnapshotName {
 }
 
 impl ControlClient {
-    /// Lists the object stores and the file systems, sorted by name.
-    pub async fn list_object_stores(&self) -> Result<Vec<ObjectStoreStatus>, ClientError> {
-        let reply =
-            self.call(Effect::Read, proto::ListObjectStoresRequest {}, |channel, request| async move {
-                cluster(channel).list_object_stores(request).await
-            });
-        Ok(reply.await?.stores)
-    }
-
-    /// Gives the store of a bucket, or a file system, another policy. The call does not wait for the move of its data.
-    pub async fn set_store_policy(
-        &self,
-        request: proto::SetStorePolicyRequest,
-    ) -> Result<proto::SetStorePolicyReply, ClientError> {
-        self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).set_store_policy(request).await
-        })
-        .await
-    }
-
-    /// Counts the hot and cold data of a file system, or of the whole store of a bucket.
-    pub async fn measure_store(&self, kind: StoreKind, name: &str) -> Result<proto::Footprint, ClientError> {
-        let request = proto::MeasureStoreRequest { kind: kind.into(), name: name.to_owned() };
-        self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).measure_store(request).await
-        })
-        .await
-    }
-
     /// Creates a file system. An empty `policy` means `default`.
     pub async fn create_file_system(
         &self,
@@ -51,10 +23,7 @@ impl ControlClient {
             policy: policy.to_owned(),
             ..Default::default()
         };
-        self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).create_file_system(request).await
-        })
-        .await
+        self.call::<calls::CreateFileSystem>(request).await
     }
 
     /// Lists the file systems, sorted by name.
@@ -72,10 +41,7 @@ impl ControlClient {
 
     /// Takes a snapshot of a file system, such as `home@monday`.
     pub async fn create_file_snapshot(&self, name: &str) -> Result<proto::FileSnapshot, ClientError> {
-        self.call(Effect::Once, snapshot_name(name, false), |channel, request| async move {
-            cluster(channel).create_file_snapshot(request).await
-        })
-        .await
+        self.call::<calls::CreateFileSnapshot>(snapshot_name(name, false)).await
     }
 
     /// Lists the snapshots of one file system, or of all.
@@ -100,27 +66,12 @@ impl ControlClient {
         skips_sizes: bool,
     ) -> Result<Vec<proto::FileSnapshot>, ClientError> {
         let request = proto::ListFileSnapshotsRequest { file_system: file_system.to_owned(), skips_sizes };
-        let reply = self.call(Effect::Read, request, |channel, request| async move {
-            cluster(channel).list_file_snapshots(request).await
-        });
-        Ok(reply.await?.snapshots)
-    }
-
-    /// Puts a snapshot of a volume or file system on stable media, after its creation has had no clear result.
-    pub async fn flush_snapshot(&self, name: &str, is_of_file_system: bool) -> Result<(), ClientError> {
-        let request = proto::FlushSnapshotRequest { name: name.to_owned(), is_of_file_system };
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).flush_snapshot(request).await
-        });
-        reply.await.map(drop)
+        Ok(self.call::<calls::ListFileSnapshots>(request).await?.snapshots)
     }
 
     /// Deletes a snapshot. With `force`, also if it is mounted.
     pub(crate) async fn delete_file_snapshot(&self, name: &str, force: bool) -> Result<(), ClientError> {
-        let reply = self.call(Effect::Once, snapshot_name(name, force), |channel, request| async move {
-            cluster(channel).delete_file_snapshot(request).await
-        });
-        reply.await.map(drop)
+        self.call::<calls::DeleteFileSnapshot>(snapshot_name(name, force)).await.map(drop)
     }
 
     /// Rolls a file system back. With `force`, also if it is mounted.
@@ -129,18 +80,12 @@ impl ControlClient {
         name: &str,
         force: bool,
     ) -> Result<ObjectStoreStatus, ClientError> {
-        self.call(Effect::Once, snapshot_name(name, force), |channel, request| async move {
-            cluster(channel).roll_back_file_system(request).await
-        })
-        .await
+        self.call::<calls::RollBackFileSystem>(snapshot_name(name, force)).await
     }
 
     /// Deletes the file system with this id. With `force`, also if it is mounted.
     pub(crate) async fn delete_file_system(&self, store: u64, force: bool) -> Result<(), ClientError> {
         let request = proto::DeleteFileSystemRequest { store, force };
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).delete_file_system(request).await
-        });
-        reply.await.map(|proto::DeleteFileSystemReply {}| ())
+        self.call::<calls::DeleteFileSystem>(request).await.map(|proto::DeleteFileSystemReply {}| ())
     }
 }

@@ -1,49 +1,17 @@
 //! Calls about long work. All of them need feature level 5.
 
+use xsan_protocol::calls;
 use xsan_protocol::proto::change_in_task_request::Change;
 use xsan_protocol::proto::{self, TaskOutcome};
 
-use super::{ControlClient, Effect, cluster};
+use super::{ControlClient, Effect};
 use crate::error::ClientError;
 
 impl ControlClient {
-    /// Lists all long work, with its progress.
-    pub async fn list_tasks(&self) -> Result<Vec<proto::TaskStatus>, ClientError> {
-        let reply = self.call(Effect::Read, proto::ListTasksRequest {}, |channel, request| async move {
-            cluster(channel).list_tasks(request).await
-        });
-        Ok(reply.await?.tasks)
-    }
-
     /// Ends a task and undoes its work. With `keep`, an import or restore leaves its volume as it is.
     pub async fn cancel_task(&self, id: &str, keep: bool) -> Result<TaskOutcome, ClientError> {
         let request = proto::CancelTaskRequest { id: id.to_owned(), keep };
-        let reply = self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).cancel_task(request).await
-        });
-        Ok(reply.await?.outcome())
-    }
-
-    /// Registers an import, restore or export. The caller must report to it every few seconds, and end it.
-    ///
-    /// If an earlier task holds the volume, the call takes up to 6 s to find out whether its command still runs.
-    pub async fn begin_task(&self, request: proto::BeginTaskRequest) -> Result<proto::Task, ClientError> {
-        self.call(Effect::Once, request, |channel, request| async move {
-            cluster(channel).begin_task(request).await
-        })
-        .await
-    }
-
-    /// Reports the progress of a task. A report with `writes` must precede the first change of its volume.
-    ///
-    /// # Errors
-    /// 343 `TaskEnded`: the task was cancelled, so the caller must stop.
-    pub async fn report_task(&self, task: u64, percent: u32, writes: bool) -> Result<(), ClientError> {
-        let request = proto::ReportTaskRequest { task, percent, writes };
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).report_task(request).await
-        });
-        reply.await.map(|proto::ReportTaskReply {}| ())
+        Ok(self.call::<calls::CancelTask>(request).await?.outcome())
     }
 
     /// Makes a change that the task refuses for all others. Returns the snapshots that it has taken.
@@ -56,10 +24,7 @@ impl ControlClient {
     ) -> Result<Vec<proto::SnapshotStatus>, ClientError> {
         let effect = if matches!(change, Change::Resize(_)) { Effect::Repeatable } else { Effect::Once };
         let request = proto::ChangeInTaskRequest { task, change: Some(change) };
-        let reply = self.call(effect, request, |channel, request| async move {
-            cluster(channel).change_in_task(request).await
-        });
-        Ok(reply.await?.snapshots)
+        Ok(self.call_as::<calls::ChangeInTask>(effect, request).await?.snapshots)
     }
 
     /// Ends the caller's own task. Returns the state in which it leaves its volume.
@@ -73,9 +38,6 @@ impl ControlClient {
     }
 
     async fn end(&self, request: proto::EndTaskRequest) -> Result<TaskOutcome, ClientError> {
-        let reply = self.call(Effect::Repeatable, request, |channel, request| async move {
-            cluster(channel).end_task(request).await
-        });
-        Ok(reply.await?.outcome())
+        Ok(self.call::<calls::EndTask>(request).await?.outcome())
     }
 }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use prost::Message;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_stream::wrappers::TcpListenerStream;
-use tonic::{Request, transport::Server};
+use tonic::transport::Server;
+use tonic::{Request, Response};
 use xsan_protocol::proto::cluster_server::{Cluster, ClusterServer};
 
 use super::*;

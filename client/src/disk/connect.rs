@@ -13,6 +13,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use xsan_protocol::grpc::Boxed;
 use xsan_rpc::{Dialer, Stream};
 use xsan_trust::tls;
 
@@ -29,23 +30,25 @@ fn timed_out<E>(_: E) -> io::Error {
     io::ErrorKind::TimedOut.into()
 }
 
-pub async fn connect(dialer: &Dialer, address: SocketAddr) -> Result<Stream, DiskError> {
-    let mut tcp = timeout(CONNECT_WAIT, TcpStream::connect(address)).await.map_err(timed_out)??;
-    tcp.set_nodelay(true)?;
-    let (mut reader, mut writer) = tcp.split();
-    greet(&mut reader, &mut writer).await?;
-    if !dialer.uses_tls() {
-        return Ok(Dialer::Plain.start(tcp).await?);
-    }
-    let started = async {
+pub fn connect(dialer: &Dialer, address: SocketAddr) -> Boxed<'_, Result<Stream, DiskError>> {
+    Box::pin(async move {
+        let mut tcp = timeout(CONNECT_WAIT, TcpStream::connect(address)).await.map_err(timed_out)??;
+        tcp.set_nodelay(true)?;
         let (mut reader, mut writer) = tcp.split();
-        ask(&mut reader, &mut writer, OPTION_START_TLS, &[], |_, _| {}).await?;
-        dialer.start(tcp).await.map_err(|error| match refusal_of(&error, &address) {
-            Some(refusal) => DiskError::Refused(format!("error {}: {}", refusal.number, refusal.message)),
-            None => error.into(),
-        })
-    };
-    timeout(tls::HANDSHAKE_WAIT, started).await.map_err(timed_out)?
+        greet(&mut reader, &mut writer).await?;
+        if !dialer.uses_tls() {
+            return Ok(Dialer::Plain.start(tcp).await?);
+        }
+        let started = async {
+            let (mut reader, mut writer) = tcp.split();
+            ask(&mut reader, &mut writer, OPTION_START_TLS, &[], |_, _| {}).await?;
+            dialer.start(tcp).await.map_err(|error| match refusal_of(&error, &address) {
+                Some(refusal) => DiskError::Refused(format!("error {}: {}", refusal.number, refusal.message)),
+                None => error.into(),
+            })
+        };
+        timeout(tls::HANDSHAKE_WAIT, started).await.map_err(timed_out)?
+    })
 }
 
 /// A writing half that shuts its socket down when it is dropped. The node then closes the connection, which ends the reader.

@@ -5,6 +5,7 @@
 use std::io;
 
 use bytes::Bytes;
+use xsan_protocol::calls;
 use xsan_protocol::proto::{self, FileAttribute, FileInfo, NewFile};
 
 use super::{Effect, FileChange, Result, Service};
@@ -66,16 +67,14 @@ impl FileSystem {
     }
 
     async fn attributes_of(&self, path: proto::FilePath) -> Result<Vec<FileAttribute>> {
-        let ask = |mut service: Service, request| async move { service.get_file_attributes(request).await };
-        Ok(self.call(&path, Effect::None, path.clone(), ask).await?.attributes)
+        Ok(self.call::<calls::GetFileAttributes>(&path, Effect::Read, path.clone()).await?.attributes)
     }
 
     /// Like [`FileSystem::change`], also for extended attributes. A symbolic link stands for itself.
     pub async fn set_exact(&self, path: impl AsRef<[u8]>, exact: &Exact) -> Result<FileInfo> {
         let path = self.path(path.as_ref(), false).await?;
         let request = proto::ChangeFileRequest { path: Some(path.clone()), ..exact.request() };
-        let ask = |mut service: Service, request| async move { service.change_file(request).await };
-        self.call(&path, Effect::Repeatable, request, ask).await
+        self.call::<calls::ChangeFile>(&path, Effect::Repeatable, request).await
     }
 
     /// Gives a file a further name, which replaces anything but a directory.
@@ -87,8 +86,7 @@ impl FileSystem {
         let (path, new) =
             (self.path(path.as_ref(), false).await?, self.path(new_path.as_ref(), false).await?);
         let request = proto::MakeHardLinkRequest { path: Some(path), new_path: new.path.clone() };
-        let ask = |mut service: Service, request| async move { service.make_hard_link(request).await };
-        self.call(&new, Effect::Repeatable, request, ask).await
+        self.call::<calls::MakeHardLink>(&new, Effect::Repeatable, request).await
     }
 
     /// Makes a pipe, a socket or a device, which replaces anything but a directory. `kind` is a mode of `stat`.
@@ -102,7 +100,6 @@ impl FileSystem {
         let path = self.path(path.as_ref(), false).await?;
         let request =
             proto::MakeSpecialFileRequest { path: Some(path.clone()), new: Some(new), kind, device };
-        let ask = |mut service: Service, request| async move { service.make_special_file(request).await };
-        self.call(&path, Effect::Repeatable, request, ask).await
+        self.call::<calls::MakeSpecialFile>(&path, Effect::Repeatable, request).await
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tonic::{Status, Streaming};
 use xsan_protocol::files::describe;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::limits::OBJECT_CHUNK_MAX;
 use xsan_protocol::proto::{FileInfo, FilePath, GetFileReply, GetFileRequest};
 
@@ -58,15 +59,22 @@ impl FileSystem {
         self.download(path.as_ref(), 0, true).await
     }
 
-    async fn download(&self, path: &[u8], offset: u64, skips_holes: bool) -> Result<FileDownload> {
-        let path = self.path(path, true).await?;
-        let request = GetFileRequest { path: Some(path.clone()), offset, resumes: None, skips_holes };
-        match self.begin_get(&mut self.attempts(), &request).await {
-            Ok((call, info)) => {
-                Ok(FileDownload { files: self.clone(), path, info, offset, call, skips_holes, zeroes: 0 })
+    fn download<'a>(
+        &'a self,
+        path: &'a [u8],
+        offset: u64,
+        skips_holes: bool,
+    ) -> Boxed<'a, Result<FileDownload>> {
+        Box::pin(async move {
+            let path = self.path(path, true).await?;
+            let request = GetFileRequest { path: Some(path.clone()), offset, resumes: None, skips_holes };
+            match self.begin_get(&mut self.attempts(), &request).await {
+                Ok((call, info)) => {
+                    Ok(FileDownload { files: self.clone(), path, info, offset, call, skips_holes, zeroes: 0 })
+                }
+                Err(source) => Err(failed(&path, source)),
             }
-            Err(source) => Err(failed(&path, source)),
-        }
+        })
     }
 
     /// Tries nodes until one sends the description of the file.

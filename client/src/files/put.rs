@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+use xsan_protocol::calls;
 use xsan_protocol::files::describe;
 use xsan_protocol::proto::put_file_request::Body;
 use xsan_protocol::proto::{
@@ -195,8 +196,7 @@ impl FileSystem {
     async fn settle(&self, path: &FilePath, attempt: &Attempt<'_>) -> Result<SettlePutReply> {
         let request =
             SettlePutRequest { path: Some(path.clone()), attempt: attempt.number, inode: attempt.inode };
-        let ask = |mut service: Service, request| async move { service.settle_put(request).await };
-        self.call(path, Effect::None, request, ask).await
+        self.call::<calls::SettlePut>(path, Effect::Read, request).await
     }
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use xsan_protocol::calls;
 use xsan_protocol::proto::{self, ListValuesReply, RestoredValue, SavedBucket, SavedValue, ValueCursor};
 
 use super::gateways::Target;
@@ -38,12 +39,8 @@ impl Bucket {
     /// Returns the settings of the bucket, and the marks of its backups.
     pub async fn saved(&self) -> Result<SavedBucket, ObjectError> {
         let (object, request) = (self.check(None)?, proto::DescribeBucketRequest { name: self.name.clone() });
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            false,
-            request,
-            |mut service, request| async move { service.save_bucket(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::SaveBucket>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -51,12 +48,7 @@ impl Bucket {
     pub async fn mark(&self, mark: &str, removes: bool) -> Result<SavedBucket, ObjectError> {
         let object = self.check(None)?;
         let request = proto::MarkBucketRequest { name: self.name.clone(), mark: mark.to_owned(), removes };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            true,
-            request,
-            |mut service, request| async move { service.mark_bucket(request).await },
-        );
+        let reply = self.client.gateways.call::<calls::MarkBucket>(Target::Bucket(&self.name), true, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -70,12 +62,8 @@ impl Bucket {
         let object = self.check(None)?;
         let request =
             proto::ListValuesRequest { bucket: self.name.clone(), prefix: prefix.to_owned(), after, limit };
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            false,
-            request,
-            |mut service, request| async move { service.list_values(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::ListValues>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
@@ -97,12 +85,8 @@ impl Bucket {
     pub async fn restore_settings(&self, request: proto::RestoreBucketRequest) -> Result<(), ObjectError> {
         let (object, request) =
             (self.check(None)?, proto::RestoreBucketRequest { name: self.name.clone(), ..request });
-        let reply = self.client.gateways.call(
-            Target::Bucket(&self.name),
-            true,
-            request,
-            |mut service, request| async move { service.restore_bucket(request).await },
-        );
+        let reply =
+            self.client.gateways.call::<calls::RestoreBucket>(Target::Bucket(&self.name), true, request);
         reply.await.map(drop).map_err(|source| ObjectError::Cluster { object, source })
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tonic::{Status, Streaming};
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{GetObjectReply, GetObjectRequest, ObjectInfo, SavedValue, Sibling};
 
 use super::gateways::{Attempts, Gateways, Service, Target};
@@ -87,17 +88,19 @@ impl Bucket {
         .await
     }
 
-    async fn download(&self, request: GetObjectRequest) -> Result<Download, ObjectError> {
-        let object = self.check(Some(&request.key))?;
-        let request = GetObjectRequest { bucket: self.name.clone(), ..request };
-        let gateways = &*self.client.gateways;
-        match begin(gateways, &mut Attempts::new(gateways, Target::Bucket(&self.name)), &request).await {
-            Ok((call, info, sibling)) => {
-                let GetObjectRequest { offset, record, .. } = request;
-                Ok(Download { bucket: self.clone(), object, info, sibling, offset, record, call })
+    fn download(&self, request: GetObjectRequest) -> Boxed<'_, Result<Download, ObjectError>> {
+        Box::pin(async move {
+            let object = self.check(Some(&request.key))?;
+            let request = GetObjectRequest { bucket: self.name.clone(), ..request };
+            let gateways = &*self.client.gateways;
+            match begin(gateways, &mut Attempts::new(gateways, Target::Bucket(&self.name)), &request).await {
+                Ok((call, info, sibling)) => {
+                    let GetObjectRequest { offset, record, .. } = request;
+                    Ok(Download { bucket: self.clone(), object, info, sibling, offset, record, call })
+                }
+                Err(source) => Err(ObjectError::Cluster { object, source }),
             }
-            Err(source) => Err(ObjectError::Cluster { object, source }),
-        }
+        })
     }
 }
 

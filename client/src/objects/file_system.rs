@@ -6,11 +6,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::OnceCell;
+use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::objects::is_file_snapshot;
-use xsan_protocol::proto::ObjectStoreStatus;
-use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage, Node};
+use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage, Node, ObjectStoreStatus};
 
 use super::ObjectClient;
 use super::gateways::Target;
@@ -46,9 +46,7 @@ impl FileSystem {
     pub async fn usage(&self) -> Result<FileSystemUsage, ClientError> {
         let (target, request) =
             (Target::FileSystem(&self.name), DescribeFileSystemRequest { name: self.name.clone() });
-        let reply = self.client.gateways.call(target, false, request, |mut service, request| async move {
-            service.describe_file_system(request).await
-        });
+        let reply = self.client.gateways.call::<calls::DescribeFileSystem>(target, false, request);
         reply.await
     }
 

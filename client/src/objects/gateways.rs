@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::error::{Code, Retry};
+use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed, Call};
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::objects_client::ObjectsClient;
@@ -107,24 +108,31 @@ impl Gateways {
     }
 
     /// Makes a call with one request and one reply. It must be safe to repeat.
-    pub async fn call<Q: Clone, T, Fut>(
+    pub async fn call<C: Call>(
         &self,
         target: Target<'_>,
         is_change: bool,
-        request: Q,
-        ask: impl Fn(Service, Q) -> Fut,
-    ) -> Result<T, ClientError>
-    where
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut attempts = Attempts::new(self, target);
-        loop {
-            let (address, service) = attempts.next(false).await?;
-            match self.step(ask(service, request.clone())).await {
-                Ok(reply) => return Ok(reply.into_inner()),
-                Err(failure) => attempts.on_failure(address, failure, is_change)?,
+        request: C::Request,
+    ) -> Result<C::Reply, ClientError> {
+        Ok(self.send(target, is_change, AnyRequest::of::<C>(&request)).await?.of::<C>())
+    }
+
+    fn send<'a>(
+        &'a self,
+        target: Target<'a>,
+        is_change: bool,
+        request: AnyRequest,
+    ) -> Boxed<'a, Result<AnyReply, ClientError>> {
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, target);
+            loop {
+                let (address, channel) = attempts.next_channel(false).await?;
+                match self.step(request.send(channel)).await {
+                    Ok(reply) => return Ok(reply),
+                    Err(failure) => attempts.on_failure(address, failure, is_change)?,
+                }
             }
-        }
+        })
     }
 
     /// Asks the cluster for the nodes. Those that are known keep their order.
@@ -221,29 +229,32 @@ impl<'a> Attempts<'a> {
     }
 
     /// Like `next`, for any service of the node.
-    pub async fn next_channel(&mut self, is_patient: bool) -> Result<(Address, Channel), ClientError> {
-        loop {
-            if Instant::now() >= self.deadline {
-                return Err(self.give_up());
-            }
-            let untried =
-                self.gateways.state().addresses.iter().find(|one| !self.tried.contains(one)).cloned();
-            let Some(address) = untried else {
-                self.begin_round().await?;
-                continue;
-            };
-            self.tried.push(address.clone());
-            match self.gateways.channel(&address, is_patient).await {
-                Ok(channel) => return Ok((address, channel)),
-                Err(reason) => {
-                    self.gateways.demote(&address);
-                    // The error of a node that answers says more.
-                    if matches!(self.error, None | Some(ClientError::Unreachable { .. })) {
-                        self.error = Some(ClientError::Unreachable { addresses: self.tried.clone(), reason });
+    pub fn next_channel(&mut self, is_patient: bool) -> Boxed<'_, Result<(Address, Channel), ClientError>> {
+        Box::pin(async move {
+            loop {
+                if Instant::now() >= self.deadline {
+                    return Err(self.give_up());
+                }
+                let untried =
+                    self.gateways.state().addresses.iter().find(|one| !self.tried.contains(one)).cloned();
+                let Some(address) = untried else {
+                    self.begin_round().await?;
+                    continue;
+                };
+                self.tried.push(address.clone());
+                match self.gateways.channel(&address, is_patient).await {
+                    Ok(channel) => return Ok((address, channel)),
+                    Err(reason) => {
+                        self.gateways.demote(&address);
+                        // The error of a node that answers says more.
+                        if matches!(self.error, None | Some(ClientError::Unreachable { .. })) {
+                            self.error =
+                                Some(ClientError::Unreachable { addresses: self.tried.clone(), reason });
+                        }
                     }
                 }
             }
-        }
+        })
     }
 
     async fn begin_round(&mut self) -> Result<(), ClientError> {

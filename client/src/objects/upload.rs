@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncSeek};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::OBJECT_BYTES_MAX;
 use xsan_protocol::proto::put_object_request::Body;
@@ -132,12 +133,7 @@ impl Bucket {
         if is_stream {
             // A patient connection is slow to reveal a node that hangs. This call puts a node that answers first.
             let request = DescribeBucketRequest { name: self.name.clone() };
-            let asked = gateways.call(
-                Target::Bucket(&self.name),
-                false,
-                request,
-                |mut service, request| async move { service.describe_bucket(request).await },
-            );
+            let asked = gateways.call::<calls::DescribeBucket>(Target::Bucket(&self.name), false, request);
             asked.await.map_err(|source| ObjectError::Cluster { object: object.clone(), source })?;
         }
         let stall_max = gateways.stall_max() * if is_stream { STREAM_PATIENCE } else { 1 };

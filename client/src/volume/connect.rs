@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{Access, Node, Task, Volume};
 
 use super::VolumeError;
@@ -109,55 +110,60 @@ impl Connector {
         }
     }
 
-    async fn connect(&mut self) -> Result<Arc<Link>, VolumeError> {
-        let (mut nodes, volume) = self.look().await?;
-        let mut addresses = match self.lost_node {
-            None => self.control.gateways().await.map_err(|source| self.cluster_error(source))?,
-            Some(lost) => {
-                nodes.sort_by_key(|node| node.id == lost);
-                nodes.iter().filter_map(nbd_address).collect()
+    fn connect(&mut self) -> Boxed<'_, Result<Arc<Link>, VolumeError>> {
+        Box::pin(async move {
+            let (mut nodes, volume) = self.look().await?;
+            let mut addresses = match self.lost_node {
+                None => self.control.gateways().await.map_err(|source| self.cluster_error(source))?,
+                Some(lost) => {
+                    nodes.sort_by_key(|node| node.id == lost);
+                    nodes.iter().filter_map(nbd_address).collect()
+                }
+            };
+            if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref()))
+            {
+                // A connection to that node would keep its attachment.
+                addresses.retain(|address| Some(*address) != nbd_address(&old.node));
+                if addresses.is_empty() {
+                    return Err(self.unsettled_error(old));
+                }
+            } else {
+                self.unsettled = None;
             }
-        };
-        if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref())) {
-            // A connection to that node would keep its attachment.
-            addresses.retain(|address| Some(*address) != nbd_address(&old.node));
-            if addresses.is_empty() {
+            let disk = Disk::open_any_with(
+                &self.control.dialer().await,
+                &addresses,
+                &self.export,
+                self.since.as_deref(),
+            )
+            .await
+            .map_err(|source| self.disk_error(source))?;
+            let (nodes, volume) = self.look().await?;
+            if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref()))
+            {
                 return Err(self.unsettled_error(old));
             }
-        } else {
+            let content = volume.as_ref().map(|volume| (volume.id, volume.layer));
+            let (first_content, first_bytes) = *self.identity.get_or_insert((content, disk.size_bytes));
+            if content != first_content || disk.size_bytes < first_bytes {
+                return Err(VolumeError::Replaced { volume: self.name.clone() });
+            }
+            let node = nodes.iter().find(|node| nbd_address(node) == disk.address).cloned();
+            let node =
+                node.ok_or_else(|| self.disk_error(DiskError::Protocol("its node has left the cluster")))?;
+            // The questions about a node that hangs should go to the others.
+            let others = nodes.iter().filter(|other| other.id != node.id);
+            self.control.ask_first(others.filter_map(control_address).collect());
+            let attachment =
+                Attachment { token: volume.as_ref().and_then(|volume| token(volume, node.id)), node };
+            // The volume of a task cannot be taken over, and the cluster refuses its opens once the task has ended.
+            let is_of_task =
+                self.export.split_once('~').is_some_and(|(_, owner)| Task::number_of_owner(owner).is_some());
+            let is_exclusive =
+                !is_of_task && volume.is_some_and(|volume| volume.access() == Access::Exclusive);
             self.unsettled = None;
-        }
-        let disk = Disk::open_any_with(
-            &self.control.dialer().await,
-            &addresses,
-            &self.export,
-            self.since.as_deref(),
-        )
-        .await
-        .map_err(|source| self.disk_error(source))?;
-        let (nodes, volume) = self.look().await?;
-        if let Some(old) = self.unsettled.as_ref().filter(|old| !has_ended(old, &nodes, volume.as_ref())) {
-            return Err(self.unsettled_error(old));
-        }
-        let content = volume.as_ref().map(|volume| (volume.id, volume.layer));
-        let (first_content, first_bytes) = *self.identity.get_or_insert((content, disk.size_bytes));
-        if content != first_content || disk.size_bytes < first_bytes {
-            return Err(VolumeError::Replaced { volume: self.name.clone() });
-        }
-        let node = nodes.iter().find(|node| nbd_address(node) == disk.address).cloned();
-        let node =
-            node.ok_or_else(|| self.disk_error(DiskError::Protocol("its node has left the cluster")))?;
-        // The questions about a node that hangs should go to the others.
-        let others = nodes.iter().filter(|other| other.id != node.id);
-        self.control.ask_first(others.filter_map(control_address).collect());
-        let attachment =
-            Attachment { token: volume.as_ref().and_then(|volume| token(volume, node.id)), node };
-        // The volume of a task cannot be taken over, and the cluster refuses its opens once the task has ended.
-        let is_of_task =
-            self.export.split_once('~').is_some_and(|(_, owner)| Task::number_of_owner(owner).is_some());
-        let is_exclusive = !is_of_task && volume.is_some_and(|volume| volume.access() == Access::Exclusive);
-        self.unsettled = None;
-        Ok(Arc::clone(self.link.insert(Arc::new(Link::new(disk, attachment, nodes, is_exclusive)))))
+            Ok(Arc::clone(self.link.insert(Arc::new(Link::new(disk, attachment, nodes, is_exclusive)))))
+        })
     }
 
     /// Returns the nodes, and the volume unless it is a snapshot.

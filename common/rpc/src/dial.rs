@@ -16,6 +16,7 @@ use tokio_rustls::TlsConnector;
 use tonic::codegen::BoxFuture;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::Service;
+use xsan_protocol::grpc::Boxed;
 use xsan_trust::{Key, Peer, Proof, Trust, certificates, socket_from, ticket, tls};
 
 use crate::stream::{Io, Socket, Stream};
@@ -58,45 +59,52 @@ impl Dialer {
     }
 
     /// Makes the handshake on a connection, if this dialer uses TLS.
-    pub async fn start(&self, tcp: TcpStream) -> io::Result<Stream> {
-        let address = tcp.peer_addr()?.ip();
-        let (config, watch) = match self {
-            Self::Plain => (None, None),
-            Self::Tls(config) => (Some(Arc::clone(config)), None),
-            Self::Peer(trust, _) => {
-                let config = trust.view().client(&[tls::GRPC]);
-                (Some(config.ok_or_else(|| io::Error::other("this cluster is not secure"))?), None)
+    pub fn start(&self, tcp: TcpStream) -> Boxed<'_, io::Result<Stream>> {
+        Box::pin(async move {
+            let address = tcp.peer_addr()?.ip();
+            let (config, watch) = match self {
+                Self::Plain => (None, None),
+                Self::Tls(config) => (Some(Arc::clone(config)), None),
+                Self::Peer(trust, _) => {
+                    let config = trust.view().client(&[tls::GRPC]);
+                    (Some(config.ok_or_else(|| io::Error::other("this cluster is not secure"))?), None)
+                }
+                Self::Node(trust) => {
+                    (trust.view().client(&[tls::GRPC]), Some(trust.watch(tcp.as_raw_fd(), address)))
+                }
+            };
+            let socket = Socket { watch, tcp };
+            let Some(config) = config else {
+                socket.watch.iter().for_each(|watch| watch.keep_while(|roster| !roster.dials_tls()));
+                return Ok(Stream { io: Io::Plain(socket), peer: Peer::at(address, Proof::None) });
+            };
+            let stream = TlsConnector::from(config).connect(tls::node_name(), socket).await?;
+            let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
+            if matches!(self, Self::Peer(_, key) if peer.proof != Proof::Key(key.clone())) {
+                return Err(io::Error::other("the node at this address has another key"));
             }
-            Self::Node(trust) => {
-                (trust.view().client(&[tls::GRPC]), Some(trust.watch(tcp.as_raw_fd(), address)))
+            let stream = Stream { io: Io::Tls(Box::new(stream.into())), peer: peer.clone() };
+            if let (Self::Node(trust), Some(watch)) = (self, stream.watch()) {
+                if trust.identify(&peer).node.is_none() {
+                    return Err(io::Error::other("the key of the peer is not that of a node"));
+                }
+                watch.keep_while(move |roster| peer.caller(roster).node.is_some());
             }
-        };
-        let socket = Socket { watch, tcp };
-        let Some(config) = config else {
-            socket.watch.iter().for_each(|watch| watch.keep_while(|roster| !roster.dials_tls()));
-            return Ok(Stream { io: Io::Plain(socket), peer: Peer::at(address, Proof::None) });
-        };
-        let stream = TlsConnector::from(config).connect(tls::node_name(), socket).await?;
-        let peer = Peer::at(address, tls::proof_of(stream.get_ref().1));
-        if matches!(self, Self::Peer(_, key) if peer.proof != Proof::Key(key.clone())) {
-            return Err(io::Error::other("the node at this address has another key"));
-        }
-        let stream = Stream { io: Io::Tls(Box::new(stream.into())), peer: peer.clone() };
-        if let (Self::Node(trust), Some(watch)) = (self, stream.watch()) {
-            if trust.identify(&peer).node.is_none() {
-                return Err(io::Error::other("the key of the peer is not that of a node"));
-            }
-            watch.keep_while(move |roster| peer.caller(roster).node.is_some());
-        }
-        Ok(stream)
+            Ok(stream)
+        })
     }
 
     /// Connects a channel. `endpoint` has the scheme `http`, also for TLS.
-    pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        match self {
-            Self::Plain => endpoint.connect().await,
-            _ => endpoint.connect_with_connector(self.connector()).await,
-        }
+    pub fn channel<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+    ) -> Boxed<'a, Result<Channel, tonic::transport::Error>> {
+        Box::pin(async move {
+            match self {
+                Self::Plain => endpoint.connect().await,
+                _ => endpoint.connect_with_connector(self.connector()).await,
+            }
+        })
     }
 
     /// Returns a channel that connects at its first use.

@@ -4,7 +4,6 @@
 //! - `roles` applies the table of calls to a gRPC server.
 //! - `https` chooses the certificate for browsers and S3.
 
-pub mod calls;
 mod credentials;
 mod dial;
 pub mod https;
@@ -14,5 +13,5 @@ mod stream;
 
 pub use credentials::{Credentials, CredentialsError};
 pub use dial::{Dialer, TlsFailure, connect, tls_failure};
-pub use roles::{Admission, Roles, read_short};
+pub use roles::{Admission, Roles, allows, read_short};
 pub use stream::Stream;

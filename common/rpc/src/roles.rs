@@ -9,12 +9,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tower::{Layer, Service};
+use xsan_protocol::calls::{Need, Rule};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::Role;
 use xsan_protocol::status::status;
 use xsan_trust::{Caller, Guard, Peer, Proof};
-
-use crate::calls::{Need, Rule};
 
 /// Longest request of a stranger.
 const STRANGER_BYTES_MAX: usize = 4096;
@@ -64,12 +63,26 @@ impl Roles {
                 format!("this address is for clients; nodes call {} at the bind_ip of a node", rule.call);
             return Err(status(Code::Denied, String::new(), &message));
         }
-        if !rule.allows(&caller) {
+        if !allows(rule, &caller) {
             let (code, message) = peer.refusal(&self.0.trust.view().roster, &format!("call {}", rule.call));
             self.0.audit.refusal(&caller, rule.call, "", code);
             return Err(status(code, String::new(), &message));
         }
         Ok(Admission { rule, peer: peer.clone(), caller })
+    }
+}
+
+/// Whether the caller may make the call.
+pub fn allows(rule: &Rule, caller: &Caller) -> bool {
+    match (rule.need, caller.role()) {
+        (Need::NodeKey, _) => caller.node.is_some(),
+        (Need::Peer, _) => caller.peer.is_some(),
+        (Need::Anyone, _) | (_, Role::Node) => true,
+        (Need::Node, _) | (_, Role::Stranger | Role::Peer) => false,
+        (_, Role::Operator) | (Need::User, _) => true,
+        (need, role) => {
+            matches!((need, role), (Need::Viewer, Role::Viewer) | (Need::Tenant, Role::Tenant))
+        }
     }
 }
 

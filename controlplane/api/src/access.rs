@@ -11,11 +11,15 @@ use xsan_protocol::proto;
 
 use super::error::ApiError;
 use super::{Context, volume_in};
+use crate::dispatch::handlers;
 
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "volumes can be exclusive";
 /// How long to wait until all data processes know of a takeover. Leases end earlier.
 const END_WAIT: Duration = Duration::from_secs(10);
+
+handlers! {
+    SetVolumeAccess => |node, r| set(node, r).await;
+    TakeOverVolume => |node, r| take_over(node, r).await;
+}
 
 pub async fn set(
     context: &Context,

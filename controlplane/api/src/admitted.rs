@@ -1,5 +1,6 @@
 //! The steps around the handler of every call: the check of a tenant's names, the audit, and the filter of the reply.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use xsan_trust::audit::{Begun, describe};
 use super::Context;
 use super::buckets::newest;
 use super::error::ApiError;
-use super::tenants::{Reply, Request, Tenant};
+use super::tenants::{Checked, Tenant};
 
 /// Longest wait of a change for a node that has just started.
 const CURRENT_WAIT: Duration = Duration::from_secs(5);
@@ -49,7 +50,9 @@ impl<'a> Call<'a> {
     pub async fn begin(
         context: &'a Context,
         admission: &'a Admission,
-        request: &dyn Request,
+        request: &(dyn Debug + Sync),
+        has_ids: bool,
+        check: &(dyn Fn(&mut Tenant) -> Checked + Sync),
     ) -> Result<Self, ApiError> {
         let (Admission { caller, rule, .. }, audit) = (admission, &context.security.audit);
         let trust = &context.security.trust;
@@ -65,9 +68,9 @@ impl<'a> Call<'a> {
         let mut tenant_object = None;
         if caller.role() == Role::Tenant {
             let state: Arc<ClusterState> =
-                if request.has_ids() { newest(context).await } else { context.handle.state() };
+                if has_ids { newest(context).await } else { context.handle.state() };
             let mut tenant = Tenant::new(caller, &state);
-            if let Err(what) = request.check(&mut tenant) {
+            if let Err(what) = check(&mut tenant) {
                 audit.refusal(caller, rule.call, &describe(&request), Code::Denied);
                 return Err(ApiError::denied(caller, &what));
             }
@@ -80,7 +83,8 @@ impl<'a> Call<'a> {
         Ok(Self { context, admission, audited, tenant_object })
     }
 
-    pub fn end(self, result: Result<&mut dyn Reply, &mut ApiError>) {
+    /// `Ok` has the filter of the reply.
+    pub fn end(self, result: Result<&mut dyn FnMut(&Tenant), &mut ApiError>) {
         let (Admission { caller, rule, .. }, code) =
             (self.admission, result.as_ref().err().map(|error| error.code()));
         match self.audited {
@@ -104,7 +108,7 @@ impl<'a> Call<'a> {
             error.object().strip_prefix(noun).is_some_and(|name| tenant.owns(name))
         };
         match result {
-            Ok(reply) => reply.filter(&tenant),
+            Ok(filter) => filter(&tenant),
             Err(error) if SAFE_ERRORS.contains(&error.code()) || is_own(error) => {}
             Err(error) => {
                 let (code, message) = (error.code(), format!("{object}: {}", error.code().what()));

@@ -13,10 +13,15 @@ use xsan_trust::Key;
 
 use super::Context;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 
 /// Buckets take their ids from the map's version. One that was created after the backup must not pass its id on.
 const VERSIONS_SKIPPED: u64 = 1 << 24;
+
+handlers! {
+    BackUpState => |node, r| make(node, r.follows).await;
+}
 
 /// `follows`: whether the caller promises further calls. `None`: it says nothing new.
 pub async fn make(context: &Context, follows: Option<bool>) -> Result<BackUpStateReply, ApiError> {

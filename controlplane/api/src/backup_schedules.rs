@@ -13,11 +13,16 @@ use xsan_protocol::proto::{
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, find_volume};
-
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "backups can have a schedule";
+use crate::dispatch::handlers;
 
 type Answer = Result<ListBackupSchedulesReply, ApiError>;
+
+handlers! {
+    SetBackupSchedule => |node, r| set(node, r).await;
+    ListBackupSchedules => |node, _| Ok(list(node).await);
+    RunBackupSchedule => |node, r| run_now(node, &r.name).await;
+    DeleteBackupSchedule => |node, r| delete(node, &r.name).await;
+}
 
 /// Returns the schedule afterwards, if it exists.
 pub async fn commit(context: &Context, name: &str, step: Step) -> Answer {

@@ -17,18 +17,28 @@ use xsan_trust::Caller;
 use super::error::ApiError;
 use super::upgrade::check_level;
 use super::{Context, placing, stores};
+use crate::client_addresses::for_caller;
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::status::object_store;
 
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "the cluster can store objects";
-
-pub const WEBHOOKS: &str = "the cluster can have webhooks";
 const WEBHOOK_FIELD_BYTES_MAX: usize = 2048;
 
 /// 32 signs each, so that five random bits choose one. No shell or URL needs to quote them.
 const ACCESS_KEY_SIGNS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_KEY_SIGNS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+
+handlers! {
+    CreateBucket => |node, r| create(node, r).await;
+    ListBuckets => |node, r| list(node, &r.name).await;
+    ListGateways => |node, _, by| Ok(for_caller(node, by, list_gateways(node).await?));
+    CreateKey => |node, r, by| create_key(node, &by.caller, r).await;
+    ListKeys => |node, _| list_keys(node).await;
+    DeleteKey => |node, r| delete_key(node, r.name).await;
+    SetWebhook => |node, r| set_webhook(node, r).await;
+    ListWebhooks => |node, _| list_webhooks(node).await;
+    DeleteWebhook => |node, r| delete_webhook(node, r).await;
+}
 
 fn random_text(signs: &[u8; 32], length: usize) -> String {
     (0..length).map(|_| char::from(signs[random::number() as usize % signs.len()])).collect()

@@ -11,7 +11,21 @@ use xsan_trust::Caller;
 use super::error::ApiError;
 use super::upgrade::check_level;
 use super::{Context, find_node};
-use crate::observe::{fan_out, logs, status};
+use crate::client_addresses::for_caller;
+use crate::dispatch::handlers;
+use crate::observe::{fan_out, history, logs, status};
+
+handlers! {
+    ClusterStatus => |node, _, by| Ok(for_caller(node, by, status::of_cluster(node).await));
+    GetMap => |node, r, by| Ok(for_caller(node, by, map(&node.handle.state(), r)));
+    PerfStats => |node, r, by| perf_stats(node, &by.caller, r).await;
+    GetHistory => |node, _| Ok(history::of_cluster(node).await);
+    ReadLogs => |node, r| read_logs(node, r).await;
+    ChangeSettings => |node, r| change_settings(node, r).await;
+    Health => |node, _| Ok(proto::HealthReply { findings: status::findings(node).await });
+    ListEvents => |node, _| Ok(fan_out::events(node).await);
+    ListAudit => |node, r| Ok(fan_out::audit(node, r).await);
+}
 
 pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::ClusterMap {
     if !request.only_nodes {

@@ -17,6 +17,7 @@ use xsan_rpc::Admission;
 
 use super::error::ApiError;
 use super::{Context, find_node};
+use crate::dispatch::handlers;
 use crate::observe::devices;
 use crate::observe::survey::Survey;
 use crate::observe::tasks::{drain_number, draining};
@@ -25,6 +26,10 @@ use crate::observe::tasks::{drain_number, draining};
 const CHANGE_WAIT: Duration = Duration::from_secs(120);
 /// Longest wait until this node's map shows a change.
 const MAP_WAIT: Duration = Duration::from_secs(5);
+
+handlers! {
+    ChangeDevice => |node, r, by| change(node, by, r).await;
+}
 
 /// # Errors
 /// 212 `DeviceNeeded`, 213 `DeviceNotFound`, 215 `DevicesOutOfReach`, 106 `NodeNotFound`, and the errors of a device at a start.

@@ -17,11 +17,22 @@ use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus};
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, mounts, snapshot, stores};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::fit::refuse_new_store;
 use crate::observe::status::object_store;
 use crate::observe::survey::Survey;
 use crate::observe::usage::Usage;
+
+handlers! {
+    CreateFileSnapshot => |node, r, by| {
+        crate::quotas::admit_file_snapshot(node, &by.caller, &r.name)?;
+        create(node, r.name).await
+    };
+    ListFileSnapshots => |node, r| list(node, r).await;
+    DeleteFileSnapshot => |node, r| delete(node, &r.name, r.force).await;
+    RollBackFileSystem => |node, r| roll_back(node, &r.name, r.force).await;
+}
 
 fn refused(error: StateError) -> ApiError {
     ApiError::Refused(error.into())

@@ -14,12 +14,20 @@ use xsan_protocol::proto::{self, HoldMode};
 
 use super::error::ApiError;
 use super::{Context, access, find_volume, snapshot, vhost};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 /// Files of pools with these endings are no raw disks.
 const IMAGE_ENDINGS: [&str; 4] = ["qcow2", "vmdk", "vdi", "vhdx"];
+
+handlers! {
+    ListGuests => |node, _| Ok(fan_out::guests(node, std::time::Duration::MAX).await);
+    AttachDisk => |node, r| attach(node, r).await;
+    DetachDisk => |node, r| detach(node, r).await;
+    SnapshotGuest => |node, r| take_snapshots(node, r).await;
+}
 
 fn refusal(guest: &str, message: String) -> ApiError {
     ApiError::Libvirt { object: format!("guest {guest}"), message }

@@ -21,10 +21,17 @@ use xsan_trust::{Proof, is_fingerprint};
 use super::Context;
 use super::error::ApiError;
 use super::security::{change, secure_state, spread};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 
 const APPROVAL_LIFETIME: Duration = Duration::from_secs(3600);
 const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+handlers! {
+    CreateToken => |node, r| create_token(node, r.lifetime_ms).await;
+    ListApplicants => |node, _| list_applicants(node).await;
+    ApproveNode => |node, r| approve(node, r).await;
+}
 
 async fn invite(context: &Context, id: String, name: String, lifetime: Duration) -> Result<u64, ApiError> {
     let (unix_ms, lifetime_ms) = (unix_ms(), lifetime.as_millis() as u64);

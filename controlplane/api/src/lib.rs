@@ -1,7 +1,7 @@
 //! The gRPC API for xsan-cli, xsan-debug and the SDK. Every node answers it.
 //!
 //! Changes are forwarded to the Raft leader. Reads use this node's own applied state.
-//! `calls` has the table of all calls, and `admitted` the steps around each. The other files have their handlers.
+//! `dispatch` finds the handler of a call, and `admitted` has the steps around it. Each other file has the handlers of one noun.
 //!
 //! Invariants
 //! - Every error has a number of the error table and names its object, in the details of the gRPC status.
@@ -11,10 +11,10 @@ mod admitted;
 mod backup;
 mod backup_schedules;
 mod buckets;
-mod calls;
 mod client_addresses;
 mod cluster;
 mod devices;
+pub mod dispatch;
 pub mod error;
 mod file_snapshots;
 mod guests;

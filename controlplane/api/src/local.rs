@@ -20,6 +20,7 @@ use xsan_rpc::{Roles, Stream};
 use xsan_trust::{Proof, pass};
 
 use super::Context;
+use crate::dispatch;
 
 const OPERATORS_GROUP: &str = "xsan";
 
@@ -30,7 +31,7 @@ pub async fn serve(path: PathBuf, context: Context) {
         let server = Server::builder()
             .max_concurrent_streams(xsan_rpc::listen::STREAMS_MAX)
             .layer(Roles(context.security.guard()))
-            .add_service(ClusterServer::new(context.clone()));
+            .add_service(dispatch::service(&context));
         let connections = UnixListenerStream::new(listener)
             .map(|stream| stream.and_then(identify).map(|stream| stream.watched(&context.security.trust)));
         let serving = async { server.serve_with_incoming(connections).await.map_err(io::Error::other) };

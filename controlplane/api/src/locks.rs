@@ -8,14 +8,19 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, LockFile, Reply, SetPoolServer};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_protocol::ids::VolumeId;
-use xsan_protocol::proto;
-use xsan_protocol::proto::LockAction;
+use xsan_protocol::proto::{self, LockAction};
 
 use super::Context;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 
 /// How long a request waits for the decision whether the host of a conflicting lock is dead.
 const CLAIM_WAIT: Duration = LEADER_WAIT;
+
+handlers! {
+    LockFile => |node, r| lock(node, r).await;
+    SetPoolServer => |node, r| set_server(node, r).await;
+}
 
 pub async fn lock(
     context: &Context,

@@ -16,9 +16,15 @@ use xsan_protocol::units::{BLOCK_SIZE, PAGE_SIZE};
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, find_volume, stores};
+use crate::dispatch::handlers;
 use crate::observe::losses::Losses;
 use crate::observe::missing;
 use crate::observe::survey::Survey;
+
+handlers! {
+    ListMissing => |node, r| list_missing(node, r).await;
+    AcceptLoss => |node, r| accept(node, r).await;
+}
 
 pub async fn list_missing(
     context: &Context,

@@ -26,11 +26,23 @@ use xsan_protocol::proto::{self, Mirror, MirrorCommand, MirrorPoint, MirrorStatu
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, mounts};
+use crate::dispatch::handlers;
 use crate::observe::mirrors::status;
 
 /// How long a command waits while its mirror takes a point.
 const BUSY_WAIT: Duration = Duration::from_secs(8);
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
+
+handlers! {
+    DemoteMirror => |node, r, by| failover::demote(node, &by.caller, r).await;
+    CreateMirror => |node, r| create(node, r).await;
+    ListMirrors => |node, r| list(node, &r.name).await;
+    ChangeMirror => |node, r| change(node, r).await;
+    PromoteMirror => |node, r| failover::promote(node, r).await;
+    RejoinMirror => |node, r| failover::rejoin(node, r).await;
+    DeleteMirror => |node, r| delete(node, r).await;
+    GetMirrorGuest => |node, r| guests::definition(node, r).await;
+}
 
 /// Runs the tasks of a node for mirrors and for schedules of backups. Never returns.
 pub async fn run(context: Context) {

@@ -11,14 +11,18 @@ use xsan_protocol::proto::{CheckNetworkReply, LocalCheckNetworkRequest, NodeLink
 
 use super::error::ApiError;
 use super::find_node;
+use crate::dispatch::handlers;
 use crate::observe::Context;
 
-pub const WHAT: &str = "the network can be checked";
 /// The probes of a broken port take 2.5 s.
 const CHECK_WAIT: Duration = Duration::from_secs(4);
 /// A node that has not answered after this time is also asked through other nodes, since the link to it may be broken.
 const DETOUR_AFTER: Duration = Duration::from_millis(500);
 const DETOURS_MAX: usize = 2;
+
+handlers! {
+    CheckNetwork => |node, r| check(node, &r.node).await;
+}
 
 /// # Errors
 /// 106 `NodeNotFound`.

@@ -14,12 +14,23 @@ use xsan_protocol::proto::change_device_request::Change;
 
 use super::error::ApiError;
 use super::{Context, devices, find_node};
+use crate::client_addresses::for_caller;
+use crate::dispatch::handlers;
 use crate::observe::plans::{self, Planned};
 use crate::observe::survey::Survey;
 use crate::observe::{fan_out, status, stops};
 
 /// How long to wait until another node has the vote of a node in maintenance.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(8);
+
+handlers! {
+    GetNode => |node, r, by| Ok(for_caller(node, by, get(node, r).await?));
+    SetVoting => |node, r| set_voting(node, r).await;
+    SetMaintenance => |node, r| set_maintenance(node, r).await;
+    PlanStop => |node, r| plan_stop(node, &r.node).await;
+    RemoveNode => |node, r| remove(node, r).await;
+    PlanJoin => |node, r| plan_join(node, r).await;
+}
 
 pub async fn get(context: &Context, request: proto::GetNodeRequest) -> Result<proto::NodeStatus, ApiError> {
     let id = find_node(&context.handle.state(), &request.name)?.id;

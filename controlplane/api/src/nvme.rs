@@ -20,14 +20,22 @@ use xsan_trust::parse_network;
 use super::Context;
 use super::buckets::{invalid, newest};
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "volumes can be exported by NVMe";
 /// The gateways report their ports once the cluster has a host. Nodes that are down are not waited for any longer.
 const GATEWAYS_WAIT: Duration = Duration::from_secs(2);
 /// How long to wait until all data processes know a change. Leases end earlier.
 const KNOWN_WAIT: Duration = Duration::from_secs(8);
+
+handlers! {
+    AddNvmeHost => |node, r, by| add_host(node, by, r).await;
+    GetNvmeHost => |node, r, by| get_host(node, by, r).await;
+    ListNvmeHosts => |node, _, by| list_hosts(node, by).await;
+    DeleteNvmeHost => |node, r| delete_host(node, r).await;
+    ExportVolume => |node, r, by| export(node, by, r).await;
+    UnexportVolume => |node, r| unexport(node, r).await;
+}
 
 fn random_bytes<const N: usize>() -> [u8; N] {
     std::array::from_fn(|_| random::number() as u8)

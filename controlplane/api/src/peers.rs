@@ -26,15 +26,23 @@ use super::Context;
 use super::buckets::newest;
 use super::error::ApiError;
 use super::security::{self, secure_state, spread};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use link::PeerLink;
-
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "the cluster can have peers and mirrors";
 
 const TOKEN_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 /// The nodes in a token, and in the first call to a peer. A stranger's request must be short.
 const FIRST_NODES_MAX: usize = 3;
+
+handlers! {
+    CreatePeerToken => |node, r| create_token(node, r.name).await;
+    AddPeer => |node, r| add(node, r).await;
+    ListPeers => |node, _| Ok(list(node).await);
+    ChangePeer => |node, r| change(node, r).await;
+    DeletePeer => |node, r| delete(node, r).await;
+    Pair => |node, r, by| pair(node, by, r).await;
+    ReadMirrors => |node, _, by| read_mirrors(node, &by.caller).await;
+}
 
 /// The nodes as a peer needs them. Addresses for clients come first, since the others may be on a closed network.
 fn own_nodes(state: &ClusterState) -> Vec<SiteNode> {

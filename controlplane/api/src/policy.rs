@@ -18,6 +18,7 @@ use xsan_protocol::proto;
 use super::Context;
 use super::error::ApiError;
 use super::upgrade::check_level;
+use crate::dispatch::handlers;
 use crate::observe::fit::{refuse_stopped_pool, refuse_too_large};
 use crate::observe::moves::{moving_to, plan};
 use crate::observe::survey::Survey;
@@ -26,6 +27,16 @@ use crate::observe::usage::Usage;
 /// A count of the data fails while a group changes its primary, so it is repeated.
 const COUNT_ATTEMPTS: u32 = 3;
 const COUNT_AGAIN: Duration = Duration::from_millis(500);
+
+handlers! {
+    ListPolicies => |node, r| list(node, r).await;
+    CreatePolicy => |node, r| create(node, r).await;
+    ChangePolicy => |node, r| Ok(change(node, r, Vec::new()).await?.after.unwrap_or_default());
+    ApplyPolicyChange => |node, r| change(node, r.change.unwrap_or_default(), r.delete_snapshots).await;
+    PlanPolicyChange => |node, r| plan_change(node, r).await;
+    DeletePolicy => |node, r| delete(node, r).await;
+    SetVolumePolicy => |node, r| set(node, r).await;
+}
 
 pub async fn list(
     context: &Context,

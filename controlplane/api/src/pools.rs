@@ -13,7 +13,18 @@ use xsan_protocol::proto;
 
 use super::Context;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::usage::Usage;
+
+handlers! {
+    ServePool => |node, r| serve(node, r).await;
+    ListPool => |node, r| list(node, r).await;
+    DefinePool => |node, r| define(node, r).await;
+    SetOvercommit => |node, r| set_overcommit(node, r).await;
+    SetFileOwner => |node, r| set_owner(node, r).await;
+    ResizeFile => |node, r| resize_file(node, r).await;
+    UseFile => |node, r| use_file(node, r).await;
+}
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {
     let volume = context.volume_id(&request.volume).await?;

@@ -15,15 +15,19 @@ use xsan_trust::Caller;
 use super::Context;
 use super::buckets::newest;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::quotas::{self, Count};
-
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "tenants can have quotas";
 
 const ROUND: Duration = Duration::from_millis(500);
 /// Deletions and renames change the use without a write. A full tenant waits for them to be counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 const COUNT_INTERVAL_FULL: Duration = Duration::from_secs(2);
+
+handlers! {
+    SetTenantQuota => |node, r| set(node, r).await;
+    ListTenantQuotas => |node, _| Ok(list(node).await);
+    DeleteTenantQuota => |node, r| delete(node, r).await;
+}
 
 pub async fn set(
     context: &Context,

@@ -11,9 +11,16 @@ use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
 use super::{Context, find_volume};
+use crate::dispatch::handlers;
 use crate::observe::plans::BLOCKS_CHECKED_MAX;
 use crate::observe::status;
 use crate::observe::survey::Survey;
+
+handlers! {
+    StartScrub => |node, r| start(node, r).await;
+    StopScrub => |node, _| stop(node).await;
+    ScrubStatus => |node, _| Ok(show(&Survey::take(node).await));
+}
 
 /// # Errors
 /// 304 `VolumeNotFound`, 2 `InvalidArgument` for an unknown group.

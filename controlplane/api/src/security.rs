@@ -25,10 +25,8 @@ use xsan_trust::{Key, Peer, Proof, certificates, parse_network};
 use super::Context;
 use super::buckets::newest;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
-
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "the cluster can be made secure";
 
 /// Longest wait for the nodes in one step. It outlasts the restart of a node.
 const STEP_WAIT: Duration = Duration::from_secs(6);
@@ -37,6 +35,11 @@ const STEP_INTERVAL: Duration = Duration::from_millis(50);
 const USERS_NAMED_MAX: usize = 20;
 /// The other processes of a node read a saved roster within this time.
 pub const PROCESSES_WAIT: Duration = Duration::from_millis(300);
+
+handlers! {
+    SecureCluster => |node, r| secure(node, r).await;
+    RotateAuthority => |node, _| rotate(node).await;
+}
 
 /// Tells the node's processes when the saved roster is as new as that of the leader.
 pub async fn confirm_roster(context: Context) {

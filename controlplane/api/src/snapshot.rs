@@ -18,11 +18,22 @@ use xsan_protocol::proto;
 
 use super::error::ApiError;
 use super::{Context, in_task, placing};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::usage::Usage;
 
 /// How long to wait for the end of a request for snapshots. The leader ends it earlier, unless it fails.
 const END_WAIT: Duration = Duration::from_secs(20);
+
+handlers! {
+    CreateSnapshots => |node, r| create(node, r, None).await;
+    ListSnapshots => |node, r| list(node, &r.volume).await;
+    FlushSnapshot => |node, r| flush_again(node, r).await;
+    DeleteSnapshot => |node, r| delete(node, &r.name).await;
+    RollBackVolume => |node, r| roll_back(node, &r.snapshot, None).await;
+    CloneSnapshot => |node, r| clone(node, r).await;
+    FlattenVolume => |node, r| flatten(node, &r.name).await;
+}
 
 /// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
 pub async fn create(

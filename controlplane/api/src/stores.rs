@@ -18,14 +18,23 @@ use xsan_trust::Caller;
 use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, mounts, placing, policy};
+use crate::dispatch::handlers;
 use crate::observe::fit::refuse_new_store;
 use crate::observe::footprint::Footprints;
 use crate::observe::status::object_store;
 use crate::observe::survey::Survey;
 use crate::observe::usage::Usage;
 
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "the cluster can store objects and files";
+handlers! {
+    ListObjectStores => |node, _| Ok(list(node).await);
+    MeasureStore => |node, r, by| measure(node, &by.caller, r).await;
+    SetStorePolicy => |node, r| set_policy(node, r).await;
+    CreateFileSystem => |node, r, by| {
+        let (root_uid, root_gid) = (by.caller.rights.uid, by.caller.rights.gid);
+        create_file_system(node, proto::CreateFileSystemRequest { root_uid, root_gid, ..r }).await
+    };
+    DeleteFileSystem => |node, r| delete_file_system(node, r).await;
+}
 
 /// Finds the store of a bucket or file system.
 pub(super) fn find<'a>(

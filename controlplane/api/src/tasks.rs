@@ -14,16 +14,24 @@ use xsan_protocol::proto::{self, TaskEnding, TaskKind, TaskOutcome};
 
 use super::error::ApiError;
 use super::{Context, placing, policy, snapshot, volumes};
+use crate::dispatch::handlers;
 use crate::observe::survey::Survey;
 use crate::observe::tasks;
 
-/// The feature that needs a level, for the message that refuses it.
-pub const WHAT: &str = "long work has records";
 /// Characters of a task's description that are kept.
 const DETAIL_MAX: usize = 200;
 /// The end of a task waits for its snapshot, which takes a moment.
 const END_ATTEMPTS: u32 = 20;
 const END_AGAIN: Duration = Duration::from_millis(200);
+
+handlers! {
+    ListTasks => |node, _| list(node).await;
+    CancelTask => |node, r| cancel(node, r).await;
+    BeginTask => |node, r| begin(node, r).await;
+    ReportTask => |node, r| report(node, r).await;
+    ChangeInTask => |node, r| change(node, r).await;
+    EndTask => |node, r| end(node, r).await;
+}
 
 pub async fn list(context: &Context) -> Result<proto::ListTasksReply, ApiError> {
     Ok(proto::ListTasksReply { tasks: tasks::list(&Survey::of_serving(context).await) })

@@ -1,6 +1,6 @@
 //! Confines tenants to the names with their prefix, in requests and in replies.
 //!
-//! Every message of the API has a line here, or `calls` does not compile.
+//! The table of calls lists plain names. A message that it calls `checked` or `filtered` has a line here.
 //!
 //! Invariant: a foreign name is refused in the same way whether it exists or not.
 
@@ -23,7 +23,7 @@ const SHARED_CHECKS: [Check; 5] = [
 ];
 
 /// The error is the action that the tenant may not take.
-type Checked = Result<(), String>;
+pub type Checked = Result<(), String>;
 
 /// A tenant, and the state in which its ids are looked up.
 pub struct Tenant<'a> {
@@ -55,7 +55,16 @@ impl<'a> Tenant<'a> {
         if name.is_empty() { Ok(()) } else { self.uses(noun, name) }
     }
 
-    fn uses_volume(&mut self, name: &str) -> Checked {
+    pub fn host(&mut self, name: &str) -> Checked {
+        self.uses("NVMe host", name)
+    }
+
+    pub fn file_system(&mut self, name: &str) -> Checked {
+        self.uses("file system", name)
+    }
+
+    /// A volume or a snapshot.
+    pub fn volume(&mut self, name: &str) -> Checked {
         self.uses(if name.contains('@') { "snapshot" } else { "volume" }, name)
     }
 
@@ -63,7 +72,7 @@ impl<'a> Tenant<'a> {
     fn uses_task(&mut self, number: u64) -> Checked {
         let task = self.state.tasks().get(number);
         match task.and_then(|task| self.state.map().volumes.get(&VolumeId(task.volume))) {
-            Some(volume) if self.owns(&volume.name) => self.uses_volume(&volume.name),
+            Some(volume) if self.owns(&volume.name) => self.volume(&volume.name),
             None if task.is_none() && number <= self.state.version().0 => Ok(()),
             _ => Err(format!("use task {number}")),
         }
@@ -108,11 +117,11 @@ impl<'a> Tenant<'a> {
 }
 
 /// A request of the API.
-pub trait Request: Debug + Sync {
+pub trait Request {
     fn check(&self, tenant: &mut Tenant) -> Checked;
 
     /// Whether the check looks something up, and so needs the newest state.
-    fn has_ids(&self) -> bool;
+    const HAS_IDS: bool;
 }
 
 /// A reply of the API.
@@ -132,46 +141,30 @@ macro_rules! requests {
                 $check
             }
 
-            fn has_ids(&self) -> bool {
-                $has_ids
-            }
+            const HAS_IDS: bool = $has_ids;
         }
     )+};
 }
 
 requests! {
     has_ids: false;
-    GetAuthorityRequest ClusterStatusRequest GetMapRequest ListVolumesRequest ListPoliciesRequest ListTasksRequest
-    ListObjectStoresRequest ListGatewaysRequest ListKeysRequest ListTenantQuotasRequest ListEventsRequest ListUsersRequest CertifyUserRequest
-    PerfStatsRequest ListNvmeHostsRequest
-        => |_, _| Ok(());
-    AddNvmeHostRequest GetNvmeHostRequest DeleteNvmeHostRequest => |r, tenant| tenant.uses("NVMe host", &r.name);
-    ExportVolumeRequest UnexportVolumeRequest
-        => |r, tenant| tenant.uses_volume(&r.volume).and(tenant.uses("NVMe host", &r.host));
-    CreateVolumeRequest GetVolumeRequest ResizeVolumeRequest DeleteVolumeRequest SetVolumeAccessRequest
-    TakeOverVolumeRequest DeleteSnapshotRequest FlattenVolumeRequest ListMissingRequest
-        => |r, tenant| tenant.uses_volume(&r.name);
     // The loss of an object store concerns the buckets of others too.
     AcceptLossRequest => |r, tenant| match r.kind.map(StoreKind::try_from) {
-        None => tenant.uses_volume(&r.name),
-        Some(Ok(StoreKind::Files)) => tenant.uses("file system", &r.name),
+        None => tenant.volume(&r.name),
+        Some(Ok(StoreKind::Files)) => tenant.file_system(&r.name),
         Some(_) => Err("accept the loss of an object store".to_owned()),
     };
-    RenameVolumeRequest => |r, tenant| tenant.uses_volume(&r.name).and(tenant.uses_volume(&r.new_name));
-    CloneSnapshotRequest => |r, tenant| tenant.uses_volume(&r.snapshot).and(tenant.uses_volume(&r.name));
-    RollBackVolumeRequest => |r, tenant| tenant.uses_volume(&r.snapshot);
-    CreateSnapshotsRequest => |r, tenant| r.names.iter().try_for_each(|name| tenant.uses_volume(name));
+    CreateSnapshotsRequest => |r, tenant| r.names.iter().try_for_each(|name| tenant.volume(name));
     ListSnapshotsRequest => |r, tenant| tenant.may_name("volume", &r.volume);
     BeginTaskRequest => |r, tenant| {
-        r.create.as_ref().map_or(Ok(()), |create| create.check(tenant))?;
+        r.create.as_ref().map_or(Ok(()), |create| tenant.volume(&create.name))?;
         std::iter::once(&r.volume).chain(&r.snapshots).try_for_each(|name| tenant.may_name("volume", name))
     };
     CreateBucketRequest => |r, tenant| tenant.uses("bucket", &r.name).and(tenant.may_name("object store", &r.store));
     MeasureStoreRequest => |r, tenant| tenant.uses(if r.kind() == StoreKind::Files { "file system" } else { "bucket" }, &r.name);
     ListBucketsRequest => |r, tenant| tenant.may_name("bucket", &r.name);
-    CreateFileSystemRequest FileSnapshotName => |r, tenant| tenant.uses("file system", &r.name);
     FlushSnapshotRequest
-        => |r, tenant| if r.is_of_file_system { tenant.uses("file system", &r.name) } else { tenant.uses_volume(&r.name) };
+        => |r, tenant| if r.is_of_file_system { tenant.file_system(&r.name) } else { tenant.volume(&r.name) };
     ListFileSnapshotsRequest => |r, tenant| tenant.may_name("file system", &r.file_system);
     CreateKeyRequest => |r, tenant| {
         // A key ends with its user. A network is none.
@@ -179,21 +172,6 @@ requests! {
         tenant.uses("key", &r.name)?;
         r.buckets.iter().try_for_each(|pattern| tenant.uses("buckets", pattern))
     };
-    // The table of roles refuses these calls before.
-    GetNodeRequest LimitVolumeRequest PolicyChange DeletePolicyRequest SetVolumePolicyRequest SetStorePolicyRequest
-    ServePoolRequest ListPoolRequest DefinePoolRequest SetOvercommitRequest SetFileOwnerRequest ResizeFileRequest
-    UseFileRequest ListGuestsRequest AttachDiskRequest DetachDiskRequest SnapshotGuestRequest LockFileRequest
-    SetPoolServerRequest OpenVhostRequest CloseVhostRequest LocateBlockRequest SetMaintenanceRequest RemoveNodeRequest
-    PlanJoinRequest ChangeSettingsRequest FinishUpgradeRequest StartScrubRequest StopScrubRequest ScrubStatusRequest
-    HealthRequest ListAuditRequest SecureClusterRequest GetPassRequest RotateAuthorityRequest CreateTokenRequest
-    ListApplicantsRequest ApproveNodeRequest CreateUserRequest DeleteUserRequest HistoryRequest ReadLogsRequest
-    CheckNetworkRequest Webhook ListWebhooksRequest DeleteWebhookRequest
-    CreatePeerTokenRequest AddPeerRequest ListPeersRequest ChangePeerRequest DeletePeerRequest PairRequest
-    ReadMirrorsRequest DemoteMirrorRequest CreateMirrorRequest ListMirrorsRequest ChangeMirrorRequest
-    PromoteMirrorRequest RejoinMirrorRequest DeleteMirrorRequest GetMirrorGuestRequest
-    SetBackupScheduleRequest ListBackupSchedulesRequest BackupScheduleName SetTenantQuotaRequest DeleteTenantQuotaRequest
-    PlanStopRequest SetVotingRequest BackUpStateRequest ChangeDeviceRequest ApplyPolicyChangeRequest
-        => |_, _| Err("make this call".to_owned());
 }
 
 requests! {
@@ -202,8 +180,8 @@ requests! {
     ChangeInTaskRequest => |r, tenant| {
         tenant.uses_task(r.task)?;
         match &r.change {
-            Some(Change::Resize(resize)) => resize.check(tenant),
-            Some(Change::RollBack(back)) => back.check(tenant),
+            Some(Change::Resize(resize)) => tenant.volume(&resize.name),
+            Some(Change::RollBack(back)) => tenant.volume(&back.snapshot),
             Some(Change::Snapshots(snapshots)) => snapshots.check(tenant),
             None => Ok(()),
         }
@@ -213,7 +191,7 @@ requests! {
         _ => Err(format!("cancel task {}", r.id)),
     };
     DeleteFileSystemRequest => |r, tenant| match tenant.state.catalog().store(r.store) {
-        Some(store) if tenant.owns(&store.name) => tenant.uses("file system", &store.name),
+        Some(store) if tenant.owns(&store.name) => tenant.file_system(&store.name),
         _ => Err(format!("use the file system with the id {}", r.store)),
     };
     DeleteKeyRequest => |r, tenant| {
@@ -283,20 +261,4 @@ replies! {
         node.waits.retain(|wait| node.volumes.iter().any(|volume| volume.volume == wait.volume));
         (node.latencies, node.counters, node.shards) = Default::default();
     };
-    // These are about the objects of the request, or have no name.
-    Volume VolumeStatus Task BucketStatus ObjectStoreStatus FileSnapshot AccessKey UserCertificate GetAuthorityReply
-    ListGatewaysReply DeleteVolumeReply DeleteSnapshotReply DeleteFileSystemReply DeleteKeyReply ReportTaskReply
-    EndTaskReply ListMissingReply AcceptLossReply Footprint FlushSnapshotReply DeleteNvmeHostReply UnexportVolumeReply
-        => |_, _| ();
-    // No request of a tenant leads to these.
-    CheckNetworkReply ListWebhooksReply ListBackupSchedulesReply TenantQuotaStatus DeleteTenantQuotaReply
-    CreatePeerTokenReply PeerStatus ListPeersReply DeletePeerReply ReadMirrorsReply MirrorSummary MirrorStatus
-    ListMirrorsReply PromoteMirrorReply RejoinMirrorReply DeleteMirrorReply GuestDefinition
-    NodeStatus NodePlan Policy PolicyPlan DeletePolicyReply SetVolumePolicyReply SetStorePolicyReply ListPoolReply
-    DefinePoolReply SetOvercommitReply SetFileOwnerReply UseFileReply ListGuestsReply GuestDisk DetachDiskReply
-    SnapshotGuestReply LockFileReply SetPoolServerReply OpenVhostReply CloseVhostReply LocateBlockReply ClusterSettings
-    FinishUpgradeReply StartScrubReply StopScrubReply ScrubStatusReply HealthReply ListAuditReply SecureClusterReply
-    GetPassReply SecurityStatus CreateTokenReply ListApplicantsReply ApproveNodeReply DeleteUserReply HistoryReply
-    ReadLogsReply SetVotingReply BackUpStateReply ChangeDeviceReply
-        => |r, _| *r = Self::default();
 }

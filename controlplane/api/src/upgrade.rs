@@ -9,8 +9,13 @@ use xsan_protocol::proto;
 
 use super::Context;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 use crate::observe::levels::{lacking, next_level};
 use crate::observe::survey::Survey;
+
+handlers! {
+    FinishUpgrade => |node, r| finish(node, r).await;
+}
 
 /// Refuses a change that needs a higher feature level. `what` names the change, for example `volumes can be renamed`.
 ///

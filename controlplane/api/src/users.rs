@@ -15,6 +15,16 @@ use super::Context;
 use super::client_addresses::for_credentials;
 use super::error::ApiError;
 use super::security::{PROCESSES_WAIT, authority_key, change, secure_state, spread};
+use crate::dispatch::handlers;
+
+handlers! {
+    GetAuthority => |node, _| Ok(authority(node));
+    GetPass => |node, r, by| pass(node, by, &r.public_key);
+    CreateUser => |node, r| create(node, r).await;
+    CertifyUser => |node, r, by| add_key(node, &by.caller, r).await;
+    ListUsers => |node, _| list(node).await;
+    DeleteUser => |node, r, by| delete(node, &by.caller, &r.name).await;
+}
 
 fn public_key(text: &str, user: &str) -> Result<PublicKey, ApiError> {
     PublicKey::from_hex(text)

@@ -11,10 +11,16 @@ use xsan_protocol::proto::link_message::Body;
 
 use super::Context;
 use super::error::ApiError;
+use crate::dispatch::handlers;
 
 /// A virtual machine that has just ended may still count as connected.
 const CLOSE_RETRIES: u32 = 10;
 const CLOSE_RETRY_WAIT: Duration = Duration::from_millis(100);
+
+handlers! {
+    OpenVhost => |node, r| open(node, r.volume).await;
+    CloseVhost => |node, r| close(node, r.volume).await;
+}
 
 pub async fn open(context: &Context, name: String) -> Result<proto::OpenVhostReply, ApiError> {
     let path = request(context, &name, false).await?;

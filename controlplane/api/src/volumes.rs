@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use xsan_control_core::state::command::{Command, DeleteVolume, NewVolume, ResizeVolume};
+use xsan_control_core::state::command::{
+    Command, DeleteVolume, LimitVolume, NewVolume, RenameVolume, ResizeVolume,
+};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
@@ -15,6 +17,7 @@ use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
 use super::{Context, access, find_volume, in_task, placing, upgrade};
+use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::status::{self, Wanted};
 
@@ -22,6 +25,26 @@ use crate::observe::status::{self, Wanted};
 const TRUNCATION_WAIT: Duration = Duration::from_secs(8);
 /// How long a change waits for the list of saved guests. A libvirtd that hangs must not prevent it.
 const LIBVIRT_WAIT: Duration = Duration::from_secs(5);
+
+handlers! {
+    CreateVolume => |node, r| create(node, r).await;
+    ListVolumes => |node, r| list(node, &r.prefix).await;
+    GetVolume => |node, r| get(node, r.name).await;
+    ResizeVolume => |node, r| resize(node, r, None).await;
+    DeleteVolume => |node, r| delete(node, r.name).await;
+    RenameVolume => |node, r| {
+        let volume = node.volume_id(&r.name).await?;
+        check_not_locked(node, volume).await?;
+        let rename = RenameVolume { volume: volume.0, name: r.new_name };
+        node.propose_volume(Command::RenameVolume(rename)).await
+    };
+    LimitVolume => |node, r| {
+        let volume = node.volume_id(&r.name).await?;
+        let change = Some(r.change.unwrap_or_default());
+        node.propose_volume(Command::LimitVolume(LimitVolume { volume: volume.0, change })).await
+    };
+    LocateBlock => |node, r| locate_block(node, r).await;
+}
 
 pub async fn create(
     context: &Context,
@@ -36,7 +59,7 @@ pub fn new_volume(context: &Context, request: proto::CreateVolumeRequest) -> Res
     let (state, default_replica_count) = (context.handle.state(), context.default_replica_count);
     let level = state.feature_level();
     if request.access != Access::default().to_message() {
-        upgrade::check_level(&state, FeatureLevel::POLICIES, access::WHAT)?;
+        upgrade::check_level(&state, FeatureLevel::POLICIES, "volumes can be exclusive")?;
     }
     let invalid = |field| ApiError::Invalid { field, object: format!("volume {}", request.name) };
     let durability = Durability::from_message(request.durability).ok_or_else(|| invalid("durability"))?;

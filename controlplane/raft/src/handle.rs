@@ -24,6 +24,7 @@ use xsan_control_core::state::error::Refusal;
 use xsan_control_core::timing::{BEAT_AGE_MAX, LEADER_WAIT, RaftTiming};
 use xsan_control_core::voters::Members;
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::ids::{ClusterId, MapVersion, NodeId};
 use xsan_protocol::proto;
 
@@ -120,34 +121,48 @@ impl RaftHandle {
     ///
     /// # Errors
     /// The stores cannot be read.
-    pub async fn start(
+    pub fn start(
         node: NodeId,
         cluster: &ClusterId,
         store: LogStore,
         machine: StateMachine,
         timing: RaftTiming,
         channels: Channels,
-    ) -> Result<Self, StartError> {
-        let state = machine.watch();
-        let (network_users, in_use) = watch::channel(());
-        let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
-        let awaited = former.filter(|former| !state.borrow().was_cluster(*former));
-        let switches = Switches::new(awaited.is_some());
-        let network = Network {
-            node: u64::from(node.0),
-            channels: channels.clone(),
-            switches: switches.clone(),
-            in_use,
-        };
-        let config = openraft::Config { enable_elect: awaited.is_none(), ..config(&cluster.name, timing)? };
-        let raft = Raft::new(u64::from(node.0), Arc::new(config), network, store, machine).await?;
-        if let Some(former) = awaited {
-            tokio::spawn(elect_after_recovery(raft.clone(), switches.clone(), state.clone(), former));
-        }
-        let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
-        let contact = LeaderContact::default();
-        tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
-        Ok(Self { raft, node, timing, channels, state, sleep, contact, switches, network_users, trial: None })
+    ) -> Boxed<'_, Result<Self, StartError>> {
+        Box::pin(async move {
+            let state = machine.watch();
+            let (network_users, in_use) = watch::channel(());
+            let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
+            let awaited = former.filter(|former| !state.borrow().was_cluster(*former));
+            let switches = Switches::new(awaited.is_some());
+            let network = Network {
+                node: u64::from(node.0),
+                channels: channels.clone(),
+                switches: switches.clone(),
+                in_use,
+            };
+            let config =
+                openraft::Config { enable_elect: awaited.is_none(), ..config(&cluster.name, timing)? };
+            let raft = Raft::new(u64::from(node.0), Arc::new(config), network, store, machine).await?;
+            if let Some(former) = awaited {
+                tokio::spawn(elect_after_recovery(raft.clone(), switches.clone(), state.clone(), former));
+            }
+            let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
+            let contact = LeaderContact::default();
+            tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
+            Ok(Self {
+                raft,
+                node,
+                timing,
+                channels,
+                state,
+                sleep,
+                contact,
+                switches,
+                network_users,
+                trial: None,
+            })
+        })
     }
 
     /// Returns a handle that commits nothing.
@@ -344,15 +359,17 @@ impl RaftHandle {
     /// # Errors
     /// 105 `NotLeader`.
     /// 104 `NoQuorum`: the command did not commit in time. It may still commit later.
-    pub async fn propose_here(&self, command: Command) -> Result<Reply, ProposeError> {
-        if let Some(refusal) = too_large(&command) {
-            return Ok(Reply::Refused(refusal));
-        }
-        match tokio::time::timeout(TRY_WAIT, self.raft.client_write(command)).await {
-            Ok(Ok(written)) => Ok(written.data),
-            Ok(Err(error)) => Err(write_error(error)),
-            Err(_) => Err(ProposeError::NoQuorum),
-        }
+    pub fn propose_here(&self, command: Command) -> Boxed<'_, Result<Reply, ProposeError>> {
+        Box::pin(async move {
+            if let Some(refusal) = too_large(&command) {
+                return Ok(Reply::Refused(refusal));
+            }
+            match tokio::time::timeout(TRY_WAIT, self.raft.client_write(command)).await {
+                Ok(Ok(written)) => Ok(written.data),
+                Ok(Err(error)) => Err(write_error(error)),
+                Err(_) => Err(ProposeError::NoQuorum),
+            }
+        })
     }
 
     /// Like `propose_here`, but only in `term`, and without a time limit while this node leads in it.
@@ -408,40 +425,42 @@ impl RaftHandle {
     }
 
     /// Returns the reply, which may be a refusal, and a version of the state that shows the command.
-    async fn commit(&self, command: Command) -> Result<(Reply, MapVersion), ProposeError> {
-        if let Some(trial) = &self.trial {
-            let mut copy = ClusterState::clone(&self.state());
-            let version = copy.version();
-            return match too_large(&command).map_or_else(|| copy.apply(&command).0, Reply::Refused) {
-                refused @ Reply::Refused(_) => Ok((refused, version)),
-                _ => trial.accept().await,
-            };
-        }
-        let deadline = Instant::now() + LEADER_WAIT;
-        let mut outcome_unknown = false;
-        loop {
-            let result = match self.leader() {
-                Some((leader, _)) if leader == self.node => {
-                    self.propose_here(command.clone()).await.map(|reply| (reply, self.state().version()))
-                }
-                Some((_, address)) => self.forward(&address, &command).await,
-                None => Err(ProposeError::NotLeader),
-            };
-            match result {
-                Ok((Reply::Refused(refusal), version))
-                    if outcome_unknown && already_done(&command, &refusal) =>
-                {
-                    return Ok((Reply::Done, version));
-                }
-                Ok(committed) => return Ok(committed),
-                Err(ProposeError::Stopped) => return Err(ProposeError::Stopped),
-                Err(error) => outcome_unknown |= error != ProposeError::NotLeader,
+    fn commit(&self, command: Command) -> Boxed<'_, Result<(Reply, MapVersion), ProposeError>> {
+        Box::pin(async move {
+            if let Some(trial) = &self.trial {
+                let mut copy = ClusterState::clone(&self.state());
+                let version = copy.version();
+                return match too_large(&command).map_or_else(|| copy.apply(&command).0, Reply::Refused) {
+                    refused @ Reply::Refused(_) => Ok((refused, version)),
+                    _ => trial.accept().await,
+                };
             }
-            if Instant::now() >= deadline {
-                return Err(ProposeError::NoQuorum);
+            let deadline = Instant::now() + LEADER_WAIT;
+            let mut outcome_unknown = false;
+            loop {
+                let result = match self.leader() {
+                    Some((leader, _)) if leader == self.node => {
+                        self.propose_here(command.clone()).await.map(|reply| (reply, self.state().version()))
+                    }
+                    Some((_, address)) => self.forward(&address, &command).await,
+                    None => Err(ProposeError::NotLeader),
+                };
+                match result {
+                    Ok((Reply::Refused(refusal), version))
+                        if outcome_unknown && already_done(&command, &refusal) =>
+                    {
+                        return Ok((Reply::Done, version));
+                    }
+                    Ok(committed) => return Ok(committed),
+                    Err(ProposeError::Stopped) => return Err(ProposeError::Stopped),
+                    Err(error) => outcome_unknown |= error != ProposeError::NotLeader,
+                }
+                if Instant::now() >= deadline {
+                    return Err(ProposeError::NoQuorum);
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        })
     }
 
     async fn forward(&self, address: &str, command: &Command) -> Result<(Reply, MapVersion), ProposeError> {

@@ -16,12 +16,14 @@ mod users;
 mod volumes;
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
 use serde_json::{Map, Value};
+use xsan_control_api::dispatch;
 use xsan_control_api::observe::{Context, fan_out};
 use xsan_control_raft::trial::Trial;
+use xsan_protocol::calls::Rule;
 use xsan_protocol::error::Code;
-use xsan_rpc::calls::Rule;
 
 use super::caller::{Caller, Failure};
 use fields::Fields;
@@ -44,12 +46,12 @@ impl Action {
         Ok(name)
     }
 
-    /// Begins a dry run, on the leader's newest state.
-    async fn trial(&self) -> Result<(Trial, Context), Failure> {
+    /// Makes a dry run, on the leader's newest state.
+    async fn trial(&self, request: tonic::Request<Bytes>) -> Result<(), Failure> {
         let (trial, real) = (Trial::default(), &self.caller.context);
         fan_out::catch_up(real).await.ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
         let context = Context { handle: real.handle.for_trial(&trial), ..real.clone() };
-        Ok((trial, context))
+        Ok(trial.run(Box::pin(async { dispatch::answer(&context, request).await.map(drop) })).await?)
     }
 }
 
@@ -65,26 +67,23 @@ macro_rules! end_dry_run {
 
 /// Makes a call of the API that has no dry run of its own.
 macro_rules! change {
-    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+    ($action:ident, $call:ident, $message:expr) => {{
         let message = $message;
         $action.fields.finish()?;
         if $action.dry_run {
-            let request = $action.caller.request(stringify!($call), message)?;
-            let (trial, context) = futures::FutureExt::boxed($action.trial()).await?;
-            let handler = xsan_protocol::proto::cluster_server::Cluster::$method(&context, request);
-            trial.run(Box::pin(async { handler.await.map(drop) })).await?;
+            $action.trial($action.caller.request::<xsan_protocol::calls::$call>(&message)?).await?;
             return Ok(serde_json::json!({ "dry_run": true }));
         }
-        super::super::caller::call!($action.caller, $call, $method, message)
+        super::super::caller::call!($action.caller, $call, message)
     }};
 }
 
 /// Makes a call of the API whose message says whether it is a dry run.
 macro_rules! plan {
-    ($action:ident, $call:ident, $method:ident, $message:expr) => {{
+    ($action:ident, $call:ident, $message:expr) => {{
         let message = $message;
         $action.fields.finish()?;
-        super::super::caller::call!($action.caller, $call, $method, message)
+        super::super::caller::call!($action.caller, $call, message)
     }};
 }
 use {change, end_dry_run, plan};
@@ -168,7 +167,7 @@ fn rules() -> impl Iterator<Item = (&'static str, &'static Rule)> {
 /// Names the actions that the caller's role allows. The page shows only their buttons.
 pub fn allowed(caller: &Caller) -> Vec<&'static str> {
     let (who, may_change) = (caller.identify(), caller.may_change());
-    rules().filter(|(_, rule)| may_change && rule.allows(&who)).map(|(name, _)| name).collect()
+    rules().filter(|(_, rule)| may_change && xsan_rpc::allows(rule, &who)).map(|(name, _)| name).collect()
 }
 
 pub async fn run(
@@ -192,7 +191,7 @@ pub async fn run(
 
 #[cfg(test)]
 mod tests {
-    use xsan_rpc::calls::Need;
+    use xsan_protocol::calls::Need;
 
     #[test]
     fn no_action_is_open_to_viewers() {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
@@ -14,10 +15,11 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use xsan_client::{Bucket, ControlClient, ObjectClient, ObjectError, Options, Refusal};
+use xsan_control_api::dispatch;
 use xsan_control_api::observe::Context;
+use xsan_protocol::calls::{ClusterCall, Rule};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::Role;
-use xsan_rpc::calls::Rule;
 use xsan_rpc::{Admission, Dialer, Roles};
 use xsan_trust::{Exemption, Peer, Proof, ticket};
 
@@ -198,10 +200,16 @@ impl Caller {
     }
 
     /// Makes the request for a handler of the API.
-    pub fn request<T>(&self, call: &str, message: T) -> Result<tonic::Request<T>, Failure> {
-        let mut request = tonic::Request::new(message);
-        request.extensions_mut().insert(self.admit(call)?);
+    pub fn request<C: ClusterCall>(&self, message: &C::Request) -> Result<tonic::Request<Bytes>, Failure> {
+        let mut request = tonic::Request::new(C::encode_request(message));
+        request.extensions_mut().insert(self.admit_to(C::RULE)?);
         Ok(request)
+    }
+
+    /// Makes a call of the API as the caller.
+    pub async fn call<C: ClusterCall>(&self, message: C::Request) -> Result<C::Reply, Failure> {
+        let reply = dispatch::answer(&self.context, self.request::<C>(&message)?).await?;
+        Ok(C::decode_reply(reply.into_inner())?)
     }
 
     /// Whether the caller has a ticket with which it may make some changes.
@@ -226,9 +234,8 @@ impl Caller {
 
 /// Makes a call of the API as the caller, and returns from the present function if that fails.
 macro_rules! call {
-    ($caller:expr, $call:ident, $method:ident, $message:expr) => {{
-        let request = $caller.request(stringify!($call), $message)?;
-        xsan_protocol::proto::cluster_server::Cluster::$method(&$caller.context, request).await?.into_inner()
-    }};
+    ($caller:expr, $call:ident, $message:expr) => {
+        $caller.call::<xsan_protocol::calls::$call>($message).await?
+    };
 }
 pub(super) use call;

@@ -39,6 +39,7 @@ use xsan_common::config::Web;
 use xsan_common::net::sockets::listen_on_all;
 use xsan_control_api::observe::Context;
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::health::Check;
 use xsan_protocol::map::{ClusterMap, Node};
 use xsan_rpc::https::{self, Certificate};
@@ -71,49 +72,51 @@ const HEADERS: [(HeaderName, &str); 4] = [
 ];
 
 /// Serves until the task is dropped.
-pub async fn serve(ips: Vec<IpAddr>, settings: Web, context: Context) {
-    if settings.port == 0 {
-        return;
-    }
-    let (address, problems) = (SocketAddr::new(ips[0], settings.port), context.problems.clone());
-    // The data process and the other nodes of this host bind their ports first.
-    if context
-        .handle
-        .watch_state()
-        .wait_for(|state| state.registered(context.handle.node()).is_some())
-        .await
-        .is_err()
-    {
-        return;
-    }
-    let listener = loop {
-        let bound = match owner_of(address, context.handle.state().map()) {
-            Some(owner) => Err(std::io::Error::other(format!("is a port of node {owner}"))),
-            None => listen_on_all(&ips, settings.port).and_then(listen::Listeners::from_std),
+pub fn serve(ips: Vec<IpAddr>, settings: Web, context: Context) -> Boxed<'static, ()> {
+    Box::pin(async move {
+        if settings.port == 0 {
+            return;
+        }
+        let (address, problems) = (SocketAddr::new(ips[0], settings.port), context.problems.clone());
+        // The data process and the other nodes of this host bind their ports first.
+        if context
+            .handle
+            .watch_state()
+            .wait_for(|state| state.registered(context.handle.node()).is_some())
+            .await
+            .is_err()
+        {
+            return;
+        }
+        let listener = loop {
+            let bound = match owner_of(address, context.handle.state().map()) {
+                Some(owner) => Err(std::io::Error::other(format!("is a port of node {owner}"))),
+                None => listen_on_all(&ips, settings.port).and_then(listen::Listeners::from_std),
+            };
+            problems.set(
+                Check::PageDown,
+                "web.port",
+                bound.as_ref().err().map(|error| format!("{address}: {error}")),
+            );
+            match bound {
+                Ok(listener) => break listener,
+                Err(_) => sleep(BIND_RETRY).await,
+            }
         };
-        problems.set(
-            Check::PageDown,
-            "web.port",
-            bound.as_ref().err().map(|error| format!("{address}: {error}")),
-        );
-        match bound {
-            Ok(listener) => break listener,
-            Err(_) => sleep(BIND_RETRY).await,
+        context.page.get_or_init(|| (address, settings.tls.is_some()));
+        let report = move |problem| problems.set(Check::PageDown, "web.certificate", problem);
+        let certificate = https::follow(settings.tls, context.security.trust.clone(), report).await;
+        let (router, mut connections) = (router(&context, settings.domains.into()), JoinSet::new());
+        loop {
+            tokio::select! {
+                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((tcp, _)) => drop(connections.spawn(serve_one(tcp, context.clone(), certificate.clone(), router.clone()))),
+                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                },
+                Some(_) = connections.join_next() => {}
+            }
         }
-    };
-    context.page.get_or_init(|| (address, settings.tls.is_some()));
-    let report = move |problem| problems.set(Check::PageDown, "web.certificate", problem);
-    let certificate = https::follow(settings.tls, context.security.trust.clone(), report).await;
-    let (router, mut connections) = (router(&context, settings.domains.into()), JoinSet::new());
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((tcp, _)) => drop(connections.spawn(serve_one(tcp, context.clone(), certificate.clone(), router.clone()))),
-                Err(_) => sleep(ACCEPT_PAUSE).await,
-            },
-            Some(_) = connections.join_next() => {}
-        }
-    }
+    })
 }
 
 /// Names the node that listens on this address whenever it runs.

@@ -49,25 +49,20 @@ pub async fn session(caller: Caller) -> Answer {
 }
 
 pub async fn status(caller: Caller) -> Answer {
-    Ok(Json(value(StatusView::of(&call!(
-        caller,
-        ClusterStatus,
-        cluster_status,
-        proto::ClusterStatusRequest {}
-    )))))
+    Ok(Json(value(StatusView::of(&call!(caller, ClusterStatus, proto::ClusterStatusRequest {})))))
 }
 
 pub async fn history(caller: Caller) -> Answer {
-    Ok(Json(value(HistoryView::of(&call!(caller, GetHistory, get_history, proto::HistoryRequest {})))))
+    Ok(Json(value(HistoryView::of(&call!(caller, GetHistory, proto::HistoryRequest {})))))
 }
 
 /// Returns two answers of all nodes, and the seconds between them.
 async fn measure(caller: &Caller) -> Result<(Vec<NodePerf>, Vec<NodePerf>, f64), Failure> {
     let start = Instant::now();
-    let before = call!(caller, PerfStats, perf_stats, proto::PerfStatsRequest::default()).nodes;
+    let before = call!(caller, PerfStats, proto::PerfStatsRequest::default()).nodes;
     sleep(MEASURE_FOR).await;
     let seconds = start.elapsed().as_secs_f64();
-    Ok((before, call!(caller, PerfStats, perf_stats, proto::PerfStatsRequest::default()).nodes, seconds))
+    Ok((before, call!(caller, PerfStats, proto::PerfStatsRequest::default()).nodes, seconds))
 }
 
 pub async fn load(caller: Caller) -> Answer {
@@ -124,7 +119,7 @@ impl Selection {
 }
 
 pub async fn volumes(caller: Caller, Query(selection): Query<Selection>) -> Answer {
-    let mut rows = call!(caller, ListVolumes, list_volumes, proto::ListVolumesRequest::default()).volumes;
+    let mut rows = call!(caller, ListVolumes, proto::ListVolumesRequest::default()).volumes;
     selection.filter(&mut rows, |row: &VolumeStatus| row.volume.as_ref().map_or("", |volume| &volume.name));
     match selection.order {
         Order::State => rows.sort_by_key(|row| row.state == "healthy"),
@@ -141,10 +136,9 @@ pub struct Named {
 }
 
 pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
-    let status = call!(caller, GetVolume, get_volume, proto::GetVolumeRequest { name: name.clone() });
-    let map = call!(caller, GetMap, get_map, proto::GetMapRequest { only_nodes: true });
-    let snapshots =
-        call!(caller, ListSnapshots, list_snapshots, proto::ListSnapshotsRequest { volume: name.clone() });
+    let status = call!(caller, GetVolume, proto::GetVolumeRequest { name: name.clone() });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true });
+    let snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest { volume: name.clone() });
     let (before, after, seconds) = measure(&caller).await?;
     let mut uses = stats::measure(&before, &after, seconds);
     uses.retain(|row| row.volume == name);
@@ -158,10 +152,9 @@ pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answ
 
 /// A volume, and the snapshots of all volumes that share its data. Unlike `volume`, it waits for no measurement.
 pub async fn family(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
-    let status = call!(caller, GetVolume, get_volume, proto::GetVolumeRequest { name });
-    let map = call!(caller, GetMap, get_map, proto::GetMapRequest { only_nodes: true });
-    let mut snapshots =
-        call!(caller, ListSnapshots, list_snapshots, proto::ListSnapshotsRequest::default()).snapshots;
+    let status = call!(caller, GetVolume, proto::GetVolumeRequest { name });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true });
+    let mut snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest::default()).snapshots;
     let lineage = status.volume.as_ref().map(|volume| volume.lineage);
     snapshots.retain(|one| one.snapshot.as_ref().map(|snapshot| snapshot.lineage) == lineage);
     Ok(Json(json!({
@@ -171,19 +164,18 @@ pub async fn family(caller: Caller, Query(Named { name }): Query<Named>) -> Answ
 }
 
 pub async fn policies(caller: Caller) -> Answer {
-    let reply = call!(caller, ListPolicies, list_policies, proto::ListPoliciesRequest {});
+    let reply = call!(caller, ListPolicies, proto::ListPoliciesRequest {});
     Ok(Json(reply.policies.iter().map(PolicyView::of).map(value).collect()))
 }
 
 pub async fn peers(caller: Caller) -> Answer {
-    let reply = call!(caller, ListPeers, list_peers, proto::ListPeersRequest {});
+    let reply = call!(caller, ListPeers, proto::ListPeersRequest {});
     Ok(Json(reply.peers.iter().map(PeerView::of).map(value).collect()))
 }
 
 pub async fn mirrors(caller: Caller) -> Answer {
-    let mirrors = call!(caller, ListMirrors, list_mirrors, proto::ListMirrorsRequest::default()).mirrors;
-    let backups =
-        call!(caller, ListBackupSchedules, list_backup_schedules, proto::ListBackupSchedulesRequest {});
+    let mirrors = call!(caller, ListMirrors, proto::ListMirrorsRequest::default()).mirrors;
+    let backups = call!(caller, ListBackupSchedules, proto::ListBackupSchedulesRequest {});
     let schedules = backups.schedules.iter().map(|schedule| ScheduleView::of(schedule, backups.unix_ms));
     Ok(Json(json!({
         "mirrors": Vec::from_iter(mirrors.iter().map(MirrorView::of)),
@@ -192,10 +184,10 @@ pub async fn mirrors(caller: Caller) -> Answer {
 }
 
 pub async fn tasks(caller: Caller) -> Answer {
-    let reply = call!(caller, ListTasks, list_tasks, proto::ListTasksRequest {});
+    let reply = call!(caller, ListTasks, proto::ListTasksRequest {});
     Ok(Json(reply.tasks.iter().map(TaskView::of).map(value).collect()))
 }
 
 pub async fn events(caller: Caller) -> Answer {
-    Ok(Json(value(EventsView::of(&call!(caller, ListEvents, list_events, proto::ListEventsRequest {})))))
+    Ok(Json(value(EventsView::of(&call!(caller, ListEvents, proto::ListEventsRequest {})))))
 }

@@ -36,6 +36,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use xsan_meta_gateway::Gateway;
+use xsan_protocol::grpc::Boxed;
 use xsan_rpc::https::Certificate;
 use xsan_trust::Guard;
 
@@ -54,7 +55,13 @@ pub struct Options {
 }
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
-pub async fn serve(listener: xsan_rpc::listen::Listeners, gateway: Gateway, options: Options) -> Infallible {
-    let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
-    connection::accept(listener, dispatcher, options).await
+pub fn serve(
+    listener: xsan_rpc::listen::Listeners,
+    gateway: Gateway,
+    options: Options,
+) -> Boxed<'static, Infallible> {
+    Box::pin(async move {
+        let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
+        connection::accept(listener, dispatcher, options).await
+    })
 }

@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_common::config::NodeConfig;
 use xsan_common::net::sockets::META_SOCKET;
 use xsan_protocol::error::Retry;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::WatchWorkRequest;
 use xsan_protocol::proto::work_client::WorkClient;
@@ -69,33 +70,35 @@ async fn report<T, Fut: Future<Output = Result<T, Status>>>(
 }
 
 /// Runs until the process ends. Each appointment is started once.
-pub async fn follow(surroundings: Surroundings, run: u64) {
-    let (mut tasks, mut started) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
-    loop {
-        let request = WatchWorkRequest { run, known: started.keys().copied().collect() };
-        let Ok(reply) = surroundings.work.clone().watch_work(request).await else {
-            sleep(RETRY_INTERVAL).await;
-            continue;
-        };
-        let (reply, mut earlier) = (reply.into_inner(), std::mem::take(&mut started));
-        for order in reply.transfers {
-            let appointment = order.appointment;
-            let task = earlier
-                .remove(&appointment)
-                .unwrap_or_else(|| tasks.spawn(transfer::run(surroundings.clone(), order)));
-            started.insert(appointment, task);
+pub fn follow(surroundings: Surroundings, run: u64) -> Boxed<'static, ()> {
+    Box::pin(async move {
+        let (mut tasks, mut started) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+        loop {
+            let request = WatchWorkRequest { run, known: started.keys().copied().collect() };
+            let Ok(reply) = surroundings.work.clone().watch_work(request).await else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let (reply, mut earlier) = (reply.into_inner(), std::mem::take(&mut started));
+            for order in reply.transfers {
+                let appointment = order.appointment;
+                let task = earlier
+                    .remove(&appointment)
+                    .unwrap_or_else(|| tasks.spawn(transfer::run(surroundings.clone(), order)));
+                started.insert(appointment, task);
+            }
+            for schedule in reply.backups {
+                let appointment = schedule.worker.unwrap_or_default().appointment;
+                let task = earlier
+                    .remove(&appointment)
+                    .unwrap_or_else(|| tasks.spawn(backup::run(surroundings.clone(), schedule)));
+                started.insert(appointment, task);
+            }
+            earlier.values().for_each(AbortHandle::abort);
+            while let Some(ended) = tasks.try_join_next() {
+                // No report would end its appointment. The next run of this process gets another one.
+                assert!(!ended.is_err_and(|error| error.is_panic()), "a worker has panicked");
+            }
         }
-        for schedule in reply.backups {
-            let appointment = schedule.worker.unwrap_or_default().appointment;
-            let task = earlier
-                .remove(&appointment)
-                .unwrap_or_else(|| tasks.spawn(backup::run(surroundings.clone(), schedule)));
-            started.insert(appointment, task);
-        }
-        earlier.values().for_each(AbortHandle::abort);
-        while let Some(ended) = tasks.try_join_next() {
-            // No report would end its appointment. The next run of this process gets another one.
-            assert!(!ended.is_err_and(|error| error.is_panic()), "a worker has panicked");
-        }
-    }
+    })
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use xsan_client::view::id;
 use xsan_client::{ChangesHead, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
 use super::chunks::Target;
@@ -124,46 +125,48 @@ struct Run<'a> {
 ///
 /// # Errors
 /// The points of the first volumes may stay: see [`Notice::PointKept`]. No older point is deleted then.
-pub async fn create(
-    client: &ControlClient,
-    monitor: &Monitor,
+pub fn create<'a>(
+    client: &'a ControlClient,
+    monitor: &'a Monitor,
     options: CreateOptions,
-) -> Result<Vec<Saved>, TransferError> {
-    let run = Run::prepare(client, monitor, options).await?;
-    let (repository, identity, volumes) =
-        (run.repository.clone(), run.identity.clone(), &run.options.volumes);
-    // A refusal for a later volume would leave points of the first ones, with each repetition.
-    if volumes.len() > 1 {
-        run.next_points().await?;
-    }
-    unblocked(move || identity.write(&repository)).await?;
-    let names = Vec::from_iter(volumes.iter().map(|volume| run.snapshot_name(volume)));
-    if let Err(cause) = source::take_snapshots(client, &names).await {
-        let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
-        if has_others || cause.code() == Code::SnapshotUnflushed {
-            for volume in volumes {
-                run.abandon(volume).await;
+) -> Boxed<'a, Result<Vec<Saved>, TransferError>> {
+    Box::pin(async move {
+        let run = Run::prepare(client, monitor, options).await?;
+        let (repository, identity, volumes) =
+            (run.repository.clone(), run.identity.clone(), &run.options.volumes);
+        // A refusal for a later volume would leave points of the first ones, with each repetition.
+        if volumes.len() > 1 {
+            run.next_points().await?;
+        }
+        unblocked(move || identity.write(&repository)).await?;
+        let names = Vec::from_iter(volumes.iter().map(|volume| run.snapshot_name(volume)));
+        if let Err(cause) = source::take_snapshots(client, &names).await {
+            let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
+            if has_others || cause.code() == Code::SnapshotUnflushed {
+                for volume in volumes {
+                    run.abandon(volume).await;
+                }
+            }
+            return Err(cause);
+        }
+        let mut saved = Vec::new();
+        for volume in volumes {
+            match Box::pin(run.copy(volume)).await {
+                Ok(point) => saved.push(point),
+                Err(cause) => {
+                    run.give_up(&saved).await;
+                    return Err(cause);
+                }
             }
         }
-        return Err(cause);
-    }
-    let mut saved = Vec::new();
-    for volume in volumes {
-        match Box::pin(run.copy(volume)).await {
-            Ok(point) => saved.push(point),
-            Err(cause) => {
-                run.give_up(&saved).await;
-                return Err(cause);
-            }
-        }
-    }
-    let cleanups = run.clean_up(&saved).await;
-    let reports = saved.iter().zip(cleanups).map(|(point, mut cleanup)| Saved {
-        point: PointInfo::of(point),
-        problem: cleanup.problem.take(),
-        deleted: cleanup.into_deletions(),
-    });
-    Ok(reports.collect())
+        let cleanups = run.clean_up(&saved).await;
+        let reports = saved.iter().zip(cleanups).map(|(point, mut cleanup)| Saved {
+            point: PointInfo::of(point),
+            problem: cleanup.problem.take(),
+            deleted: cleanup.into_deletions(),
+        });
+        Ok(reports.collect())
+    })
 }
 
 /// Makes the checks of [`create`], and returns its decisions. It changes nothing.

@@ -19,20 +19,20 @@ pub(super) async fn set_maintenance(mut action: Action) -> Outcome {
     let (node, dry_run) = (action.fields.text("node")?, action.dry_run);
     let on = action.fields.optional("on")?.ok_or_else(|| invalid("on", &"is missing"))?;
     let request = proto::SetMaintenanceRequest { node, on, dry_run, force: false };
-    Ok(value(PlanView::of(&plan!(action, SetMaintenance, set_maintenance, request), dry_run)))
+    Ok(value(PlanView::of(&plan!(action, SetMaintenance, request), dry_run)))
 }
 
 pub(super) async fn remove(mut action: Action) -> Outcome {
     let (node, cancel, dry_run) =
         (action.fields.text("node")?, action.fields.flag("cancel")?, action.dry_run);
     let request = proto::RemoveNodeRequest { node, cancel, dry_run, force: false, agreed: None };
-    Ok(value(PlanView::of(&plan!(action, RemoveNode, remove_node, request), dry_run)))
+    Ok(value(PlanView::of(&plan!(action, RemoveNode, request), dry_run)))
 }
 
 pub(super) async fn create_token(mut action: Action) -> Outcome {
     let lifetime_ms = action.fields.optional("expires_ms")?.unwrap_or(TOKEN_LIFETIME_MS);
     let proto::CreateTokenReply { token, expires_unix_ms, cluster_id, join_address } =
-        change!(action, CreateToken, create_token, proto::CreateTokenRequest { lifetime_ms });
+        change!(action, CreateToken, proto::CreateTokenRequest { lifetime_ms });
     let token = format!("{token}@{cluster_id}@{join_address}");
     Ok(json!({ "token": token, "expires_unix_ms": expires_unix_ms, "join_address": join_address }))
 }
@@ -51,8 +51,7 @@ pub(super) async fn add_device(mut action: Action) -> Outcome {
         return Ok(json!({ "dry_run": true, "is_unchecked": true }));
     }
     let change = Some(if action.dry_run { Change::TryAdd(add) } else { Change::Add(add) });
-    let reply =
-        change!(action, ChangeDevice, change_device, ChangeDeviceRequest { node: node.clone(), change });
+    let reply = change!(action, ChangeDevice, ChangeDeviceRequest { node: node.clone(), change });
     Ok(
         json!({ "node": node, "device": reply.path, "was_leaving": reply.was_leaving, "memory": reply.memory }),
     )
@@ -62,7 +61,7 @@ pub(super) async fn add_device(mut action: Action) -> Outcome {
 async fn drain(mut action: Action, change: Change) -> Outcome {
     let node = action.fields.text("node")?;
     let request = ChangeDeviceRequest { node: node.clone(), change: Some(change) };
-    let reply = plan!(action, ChangeDevice, change_device, request);
+    let reply = plan!(action, ChangeDevice, request);
     let mut view =
         value(PlanView::of(&NodePlan { name: node, ..reply.plan.unwrap_or_default() }, action.dry_run));
     if let Some(successor) = reply.successor {
@@ -84,7 +83,6 @@ pub(super) async fn replace_device(mut action: Action) -> Outcome {
 
 pub(super) async fn cancel_task(mut action: Action) -> Outcome {
     let id = action.fields.text("id")?;
-    let reply =
-        change!(action, CancelTask, cancel_task, proto::CancelTaskRequest { id: id.clone(), keep: false });
+    let reply = change!(action, CancelTask, proto::CancelTaskRequest { id: id.clone(), keep: false });
     Ok(value(CancelledView::of(&id, reply.outcome())))
 }

@@ -15,31 +15,30 @@ pub(super) async fn add_host(mut action: Action) -> Outcome {
         is_mutual: action.fields.flag("mutual")?,
         ..Default::default()
     };
-    Ok(value(ConnectView::of(&change!(action, AddNvmeHost, add_nvme_host, request))))
+    Ok(value(ConnectView::of(&change!(action, AddNvmeHost, request))))
 }
 
 /// It changes nothing. It is an action because its answer has secrets, and so needs a ticket.
 pub(super) async fn show_host(mut action: Action) -> Outcome {
     let request = proto::GetNvmeHostRequest { name: action.own("name", "NVMe host")?, is_caller: false };
-    Ok(value(ConnectView::of(&change!(action, GetNvmeHost, get_nvme_host, request))))
+    Ok(value(ConnectView::of(&change!(action, GetNvmeHost, request))))
 }
 
 pub(super) async fn delete_host(mut action: Action) -> Outcome {
     let request = proto::DeleteNvmeHostRequest { name: action.own("name", "NVMe host")? };
-    change!(action, DeleteNvmeHost, delete_nvme_host, request.clone());
+    change!(action, DeleteNvmeHost, request.clone());
     Ok(json!({ "deleted": request.name }))
 }
 
 pub(super) async fn export(mut action: Action) -> Outcome {
     let (volume, host) = (action.own("volume", "volume")?, action.own("host", "NVMe host")?);
     let request = proto::ExportVolumeRequest { volume, host, read_only: action.fields.flag("read_only")? };
-    let status = change!(action, ExportVolume, export_volume, request);
+    let status = change!(action, ExportVolume, request);
     Ok(value(ExportView::all(&status).next()))
 }
 
 pub(super) async fn unexport(mut action: Action) -> Outcome {
     let (volume, host) = (action.own("volume", "volume")?, action.own("host", "NVMe host")?);
-    let reply =
-        change!(action, UnexportVolume, unexport_volume, proto::UnexportVolumeRequest { volume, host });
+    let reply = change!(action, UnexportVolume, proto::UnexportVolumeRequest { volume, host });
     Ok(json!({ "was_exported": reply.was_exported }))
 }

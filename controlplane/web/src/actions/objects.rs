@@ -19,7 +19,7 @@ use crate::transfers::Wanted;
 const SHARE_MS_MAX: u64 = 7 * 86_400_000;
 
 pub(super) async fn gateways(caller: &Caller) -> Result<Vec<MetaProcess>, Failure> {
-    Ok(call!(caller, ListGateways, list_gateways, proto::ListGatewaysRequest {}).gateways)
+    Ok(call!(caller, ListGateways, proto::ListGatewaysRequest {}).gateways)
 }
 
 /// Records the user of a change. The service sees only this node.
@@ -99,7 +99,7 @@ pub(super) async fn download(mut action: Action) -> Outcome {
 
 /// Returns a key with its secret, if the caller sees it and it may use the bucket.
 async fn signing_key(caller: &Caller, name: &str, bucket: &str) -> Result<AccessKey, Failure> {
-    let seen = call!(caller, ListKeys, list_keys, proto::ListKeysRequest {}).keys;
+    let seen = call!(caller, ListKeys, proto::ListKeysRequest {}).keys;
     let is_seen =
         |key: &AccessKey| seen.iter().any(|one| one.name == name && one.access_key == key.access_key);
     let state = caller.context.handle.state();

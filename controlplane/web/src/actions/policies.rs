@@ -62,17 +62,17 @@ fn read(fields: &mut Fields) -> Result<PolicyChange, Failure> {
 
 pub(super) async fn create(mut action: Action) -> Outcome {
     let request = read(&mut action.fields)?;
-    let policy = Some(change!(action, CreatePolicy, create_policy, request));
+    let policy = Some(change!(action, CreatePolicy, request));
     Ok(value(PolicyView::of(&PolicyStatus { policy, ..Default::default() })))
 }
 
 pub(super) async fn set(mut action: Action) -> Outcome {
     let wanted = read(&mut action.fields)?;
     let reply = if action.dry_run {
-        plan!(action, PlanPolicyChange, plan_policy_change, wanted)
+        plan!(action, PlanPolicyChange, wanted)
     } else {
         let request = proto::ApplyPolicyChangeRequest { change: Some(wanted), delete_snapshots: Vec::new() };
-        plan!(action, ApplyPolicyChange, apply_policy_change, request)
+        plan!(action, ApplyPolicyChange, request)
     };
     let after = PolicyStatus { policy: reply.after, ..reply.before.unwrap_or_default() };
     Ok(value(RescheduledView::of(PlanView::of(&after, &reply.moves), &reply.snapshots)))
@@ -80,6 +80,6 @@ pub(super) async fn set(mut action: Action) -> Outcome {
 
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    change!(action, DeletePolicy, delete_policy, proto::DeletePolicyRequest { name: name.clone() });
+    change!(action, DeletePolicy, proto::DeletePolicyRequest { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }

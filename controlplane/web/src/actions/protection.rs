@@ -41,40 +41,35 @@ pub(super) async fn create_schedule(mut action: Action) -> Outcome {
         passphrase: fields.or_default("passphrase")?,
     };
     let request = proto::SetBackupScheduleRequest { plan: Some(plan), replaces: false };
-    schedule(&change!(action, SetBackupSchedule, set_backup_schedule, request))
+    schedule(&change!(action, SetBackupSchedule, request))
 }
 
 pub(super) async fn run_schedule(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    schedule(&change!(action, RunBackupSchedule, run_backup_schedule, BackupScheduleName { name }))
+    schedule(&change!(action, RunBackupSchedule, BackupScheduleName { name }))
 }
 
 pub(super) async fn delete_schedule(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    change!(action, DeleteBackupSchedule, delete_backup_schedule, BackupScheduleName { name: name.clone() });
+    change!(action, DeleteBackupSchedule, BackupScheduleName { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }
 
 pub(super) async fn create_peer_token(mut action: Action) -> Outcome {
     let request = proto::CreatePeerTokenRequest { name: action.fields.or_default("name")? };
-    let reply = change!(action, CreatePeerToken, create_peer_token, request);
+    let reply = change!(action, CreatePeerToken, request);
     Ok(json!({ "token": reply.token, "expires_unix_ms": reply.expires_unix_ms }))
 }
 
 pub(super) async fn add_peer(mut action: Action) -> Outcome {
     let (name, token) = (action.fields.text("name")?, action.fields.text("token")?);
     let request = proto::AddPeerRequest { name, token, ..Default::default() };
-    Ok(value(PeerView::of(&change!(action, AddPeer, add_peer, request))))
+    Ok(value(PeerView::of(&change!(action, AddPeer, request))))
 }
 
 pub(super) async fn delete_peer(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    change!(
-        action,
-        DeletePeer,
-        delete_peer,
-        proto::DeletePeerRequest { name: name.clone(), only_rights: false }
-    );
+    change!(action, DeletePeer, proto::DeletePeerRequest { name: name.clone(), only_rights: false });
     Ok(json!({ "deleted": name }))
 }
 
@@ -102,12 +97,12 @@ pub(super) async fn create_mirror(mut action: Action) -> Outcome {
         selection: Some(selection),
         settings: Some(settings(fields)?),
     };
-    Ok(value(MirrorView::of(&change!(action, CreateMirror, create_mirror, request))))
+    Ok(value(MirrorView::of(&change!(action, CreateMirror, request))))
 }
 
 async fn apply(mut action: Action, change: Change) -> Outcome {
     let request = proto::ChangeMirrorRequest { name: action.fields.text("name")?, change: Some(change) };
-    Ok(value(MirrorView::of(&change!(action, ChangeMirror, change_mirror, request))))
+    Ok(value(MirrorView::of(&change!(action, ChangeMirror, request))))
 }
 
 pub(super) async fn change_mirror(mut action: Action) -> Outcome {
@@ -122,7 +117,7 @@ pub(super) async fn sync_mirror(action: Action) -> Outcome {
 pub(super) async fn promote_mirror(mut action: Action) -> Outcome {
     let (name, dry_run) = (action.fields.text("name")?, action.dry_run);
     let request = proto::PromoteMirrorRequest { name, dry_run, ..Default::default() };
-    let reply = plan!(action, PromoteMirror, promote_mirror, request);
+    let reply = plan!(action, PromoteMirror, request);
     Ok(json!({
         "mirror": reply.mirror.as_ref().map(MirrorView::of),
         "peer_problem": Some(&reply.peer_problem).filter(|problem| !problem.is_empty()),
@@ -131,11 +126,6 @@ pub(super) async fn promote_mirror(mut action: Action) -> Outcome {
 
 pub(super) async fn delete_mirror(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    change!(
-        action,
-        DeleteMirror,
-        delete_mirror,
-        proto::DeleteMirrorRequest { name: name.clone(), force: false }
-    );
+    change!(action, DeleteMirror, proto::DeleteMirrorRequest { name: name.clone(), force: false });
     Ok(json!({ "deleted": name }))
 }

@@ -14,7 +14,7 @@ use crate::caller::Failure;
 pub(super) async fn create_bucket(mut action: Action) -> Outcome {
     let (name, policy) = (action.own("name", "bucket")?, action.fields.or_default("policy")?);
     let request = proto::CreateBucketRequest { name, policy, ..Default::default() };
-    Ok(value(BucketView::of(&change!(action, CreateBucket, create_bucket, request))))
+    Ok(value(BucketView::of(&change!(action, CreateBucket, request))))
 }
 
 pub(super) async fn set_policy(mut action: Action) -> Outcome {
@@ -27,7 +27,7 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         dry_run: action.dry_run,
         delete_snapshots: Vec::new(),
     };
-    let reply = plan!(action, SetStorePolicy, set_store_policy, request);
+    let reply = plan!(action, SetStorePolicy, request);
     let store = reply.store.unwrap_or_default();
     Ok(value(RescheduledView::of(PlanView::of(ObjectStoreView::of(&store), &reply.moves), &reply.snapshots)))
 }
@@ -35,7 +35,7 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
 pub(super) async fn create_file_system(mut action: Action) -> Outcome {
     let (name, policy) = (action.own("name", "file system")?, action.fields.or_default("policy")?);
     let request = proto::CreateFileSystemRequest { name, policy, ..Default::default() };
-    Ok(value(FileSystemView::of(&change!(action, CreateFileSystem, create_file_system, request))))
+    Ok(value(FileSystemView::of(&change!(action, CreateFileSystem, request))))
 }
 
 pub(super) async fn delete_file_system(mut action: Action) -> Outcome {
@@ -44,25 +44,25 @@ pub(super) async fn delete_file_system(mut action: Action) -> Outcome {
     let store =
         state.catalog().file_system(&name).filter(|store| !store.is_snapshot()).ok_or_else(missing)?.id;
     let request = proto::DeleteFileSystemRequest { store, force: false };
-    change!(action, DeleteFileSystem, delete_file_system, request);
+    change!(action, DeleteFileSystem, request);
     Ok(json!({ "deleted": name }))
 }
 
 pub(super) async fn create_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "file system")?;
     let request = FileSnapshotName { name, force: false };
-    Ok(value(FileSnapshotView::of(&change!(action, CreateFileSnapshot, create_file_snapshot, request))))
+    Ok(value(FileSnapshotView::of(&change!(action, CreateFileSnapshot, request))))
 }
 
 pub(super) async fn delete_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "file system")?;
     let request = FileSnapshotName { name: name.clone(), force: false };
-    change!(action, DeleteFileSnapshot, delete_file_snapshot, request);
+    change!(action, DeleteFileSnapshot, request);
     Ok(json!({ "deleted": name }))
 }
 
 pub(super) async fn roll_back(mut action: Action) -> Outcome {
     let name = action.own("snapshot", "file system")?;
     let request = FileSnapshotName { name, force: false };
-    Ok(value(FileSystemView::of(&change!(action, RollBackFileSystem, roll_back_file_system, request))))
+    Ok(value(FileSystemView::of(&change!(action, RollBackFileSystem, request))))
 }

@@ -24,7 +24,7 @@ pub(super) async fn create(mut action: Action) -> Outcome {
         Some(Rights { prefix: action.fields.or_default("prefix")?, uid, gid: uid, ..Rights::of(role) });
     let key = Key::generate();
     let request = proto::CreateUserRequest { name: name.clone(), rights, public_key: key.public().to_hex() };
-    let certificate = change!(action, CreateUser, create_user, request);
+    let certificate = change!(action, CreateUser, request);
     let credentials = Credentials::new(key, certificate)
         .ok_or_else(|| Failure::new(Code::Internal, "the certificate does not fit its key"))?;
     Ok(json!({ "created": name, "credentials": credentials.to_text() }))
@@ -32,7 +32,7 @@ pub(super) async fn create(mut action: Action) -> Outcome {
 
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
-    let reply = change!(action, DeleteUser, delete_user, proto::DeleteUserRequest { name: name.clone() });
+    let reply = change!(action, DeleteUser, proto::DeleteUserRequest { name: name.clone() });
     Ok(json!({ "deleted": name, "access_keys": reply.access_keys, "silent_nodes": reply.silent_nodes }))
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn create_key(mut action: Action) -> Outcome {
         read_only: action.fields.flag("read_only")?,
         ..Default::default()
     };
-    let key = change!(action, CreateKey, create_key, request);
+    let key = change!(action, CreateKey, request);
     // Only this answer has the secret, so it must not fail. The first key of a cluster precedes its gateways.
     let gateways = objects::gateways(&action.caller).await.unwrap_or_default();
     Ok(value(NewKeyView::of(&key, &gateways)))
@@ -51,7 +51,7 @@ pub(super) async fn create_key(mut action: Action) -> Outcome {
 
 pub(super) async fn delete_key(mut action: Action) -> Outcome {
     let name = action.own("name", "key")?;
-    change!(action, DeleteKey, delete_key, proto::DeleteKeyRequest { name: name.clone() });
+    change!(action, DeleteKey, proto::DeleteKeyRequest { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }
 
@@ -65,11 +65,11 @@ pub(super) async fn set_quota(mut action: Action) -> Outcome {
         rate_max: action.fields.limit_bytes("rate_max")?,
         dry_run: action.dry_run,
     };
-    Ok(value(TenantQuotaView::of(&plan!(action, SetTenantQuota, set_tenant_quota, request))))
+    Ok(value(TenantQuotaView::of(&plan!(action, SetTenantQuota, request))))
 }
 
 pub(super) async fn delete_quota(mut action: Action) -> Outcome {
     let request = proto::DeleteTenantQuotaRequest { prefix: action.fields.text("prefix")? };
-    change!(action, DeleteTenantQuota, delete_tenant_quota, request.clone());
+    change!(action, DeleteTenantQuota, request.clone());
     Ok(json!({ "deleted": request.prefix }))
 }

@@ -18,23 +18,23 @@ pub(super) async fn create(mut action: Action) -> Outcome {
         (action.fields.or_default("policy")?, action.fields.or_default("replica_count")?);
     let request =
         proto::CreateVolumeRequest { name, size_bytes, policy, replica_count, ..Default::default() };
-    changed(&change!(action, CreateVolume, create_volume, request))
+    changed(&change!(action, CreateVolume, request))
 }
 
 pub(super) async fn grow(mut action: Action) -> Outcome {
     let (name, size_bytes) = (action.own("name", "volume")?, action.fields.volume_bytes("size")?);
     let request = proto::ResizeVolumeRequest { name, size_bytes, allow_shrink: false };
-    changed(&change!(action, ResizeVolume, resize_volume, request))
+    changed(&change!(action, ResizeVolume, request))
 }
 
 pub(super) async fn rename(mut action: Action) -> Outcome {
     let (name, new_name) = (action.own("name", "volume")?, action.own("new_name", "volume")?);
-    changed(&change!(action, RenameVolume, rename_volume, proto::RenameVolumeRequest { name, new_name }))
+    changed(&change!(action, RenameVolume, proto::RenameVolumeRequest { name, new_name }))
 }
 
 pub(super) async fn limit(mut action: Action) -> Outcome {
     let (name, change) = (action.own("name", "volume")?, Some(policies::limits(&mut action.fields)?));
-    changed(&change!(action, LimitVolume, limit_volume, proto::LimitVolumeRequest { name, change }))
+    changed(&change!(action, LimitVolume, proto::LimitVolumeRequest { name, change }))
 }
 
 pub(super) async fn set_policy(mut action: Action) -> Outcome {
@@ -45,42 +45,41 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         dry_run: action.dry_run,
         delete_snapshots: Vec::new(),
     };
-    let reply = plan!(action, SetVolumePolicy, set_volume_policy, request);
+    let reply = plan!(action, SetVolumePolicy, request);
     let plan = PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref());
     Ok(value(RescheduledView::of(plan, &reply.snapshots)))
 }
 
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let name = action.own("name", "volume")?;
-    let reply =
-        change!(action, DeleteVolume, delete_volume, proto::DeleteVolumeRequest { name: name.clone() });
+    let reply = change!(action, DeleteVolume, proto::DeleteVolumeRequest { name: name.clone() });
     Ok(json!({ "deleted": name, "snapshots": reply.snapshots }))
 }
 
 pub(super) async fn create_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "snapshot")?;
     let request = proto::CreateSnapshotsRequest { names: vec![name.clone()], content_id: 0 };
-    change!(action, CreateSnapshots, create_snapshots, request);
+    change!(action, CreateSnapshots, request);
     Ok(json!({ "created": name }))
 }
 
 pub(super) async fn delete_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "snapshot")?;
-    change!(action, DeleteSnapshot, delete_snapshot, proto::DeleteSnapshotRequest { name: name.clone() });
+    change!(action, DeleteSnapshot, proto::DeleteSnapshotRequest { name: name.clone() });
     Ok(json!({ "deleted": name }))
 }
 
 pub(super) async fn clone_snapshot(mut action: Action) -> Outcome {
     let (snapshot, name) = (action.own("snapshot", "snapshot")?, action.own("name", "volume")?);
-    changed(&change!(action, CloneSnapshot, clone_snapshot, proto::CloneSnapshotRequest { snapshot, name }))
+    changed(&change!(action, CloneSnapshot, proto::CloneSnapshotRequest { snapshot, name }))
 }
 
 pub(super) async fn roll_back(mut action: Action) -> Outcome {
     let snapshot = action.own("snapshot", "snapshot")?;
-    changed(&change!(action, RollBackVolume, roll_back_volume, proto::RollBackVolumeRequest { snapshot }))
+    changed(&change!(action, RollBackVolume, proto::RollBackVolumeRequest { snapshot }))
 }
 
 pub(super) async fn flatten(mut action: Action) -> Outcome {
     let name = action.own("name", "volume")?;
-    changed(&change!(action, FlattenVolume, flatten_volume, proto::FlattenVolumeRequest { name }))
+    changed(&change!(action, FlattenVolume, proto::FlattenVolumeRequest { name }))
 }

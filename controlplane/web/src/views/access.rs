@@ -15,12 +15,12 @@ use crate::caller::{Caller, call};
 const AUDIT_RECORDS_MAX: u32 = 1000;
 
 pub async fn users(caller: Caller) -> Answer {
-    let reply = call!(caller, ListUsers, list_users, proto::ListUsersRequest {});
+    let reply = call!(caller, ListUsers, proto::ListUsersRequest {});
     Ok(Json(reply.users.iter().map(|user| value(UserView::of(user, &reply.authority))).collect()))
 }
 
 pub async fn keys(caller: Caller) -> Answer {
-    let reply = call!(caller, ListKeys, list_keys, proto::ListKeysRequest {});
+    let reply = call!(caller, ListKeys, proto::ListKeysRequest {});
     let view = |key: &proto::AccessKey| {
         let mut view = value(KeyView::of(key));
         view["user"] = json!(Some(&key.user).filter(|user| !user.is_empty()));
@@ -30,12 +30,12 @@ pub async fn keys(caller: Caller) -> Answer {
 }
 
 pub async fn quotas(caller: Caller) -> Answer {
-    let reply = call!(caller, ListTenantQuotas, list_tenant_quotas, proto::ListTenantQuotasRequest {});
+    let reply = call!(caller, ListTenantQuotas, proto::ListTenantQuotasRequest {});
     Ok(Json(reply.quotas.iter().map(TenantQuotaView::of).map(value).collect()))
 }
 
 pub async fn nvme(caller: Caller) -> Answer {
-    let hosts = call!(caller, ListNvmeHosts, list_nvme_hosts, proto::ListNvmeHostsRequest {}).hosts;
+    let hosts = call!(caller, ListNvmeHosts, proto::ListNvmeHostsRequest {}).hosts;
     Ok(Json(json!({
         "hosts": Vec::from_iter(hosts.iter().map(HostView::of)),
         "exports": Vec::from_iter(hosts.iter().flat_map(ExportView::all)),
@@ -44,5 +44,5 @@ pub async fn nvme(caller: Caller) -> Answer {
 
 pub async fn audit(caller: Caller) -> Answer {
     let request = proto::ListAuditRequest { limit: AUDIT_RECORDS_MAX, only_changes: false };
-    Ok(Json(value(AuditView::of(&call!(caller, ListAudit, list_audit, request)))))
+    Ok(Json(value(AuditView::of(&call!(caller, ListAudit, request)))))
 }

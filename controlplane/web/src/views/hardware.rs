@@ -24,7 +24,7 @@ const LSBLK_COLUMNS: &str = "--output=NAME,TYPE,SIZE,RO,ROTA,FSTYPE,PTTYPE,MOUNT
 const VIRTUAL: [&str; 6] = ["/dev/zram", "/dev/nbd", "/dev/ublk", "/dev/zd", "/dev/rbd", "/dev/drbd"];
 
 pub async fn devices(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
-    let status = call!(caller, GetNode, get_node, proto::GetNodeRequest { name });
+    let status = call!(caller, GetNode, proto::GetNodeRequest { name });
     Ok(Json(DeviceView::of(&status).map(value).collect()))
 }
 
@@ -75,7 +75,7 @@ fn unused(listed: &Value, used: &[PathBuf]) -> Value {
 pub async fn unused_disks(caller: Caller) -> Answer {
     caller.admit("ChangeDevice")?;
     let name = caller.context.handle.node().0.to_string();
-    let status = call!(caller, GetNode, get_node, proto::GetNodeRequest { name });
+    let status = call!(caller, GetNode, proto::GetNodeRequest { name });
     let listed = lsblk().await.map_err(|error| {
         Failure::new(Code::DeviceNotFound, format!("lsblk cannot list the disks of this host: {error}"))
     })?;

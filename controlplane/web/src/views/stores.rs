@@ -69,7 +69,7 @@ async fn files_usage(client: &ObjectClient, store: &ObjectStoreStatus) -> Option
 }
 
 pub async fn buckets(caller: Caller, Query(selection): Query<Selection>) -> Answer {
-    let mut all = call!(caller, ListBuckets, list_buckets, proto::ListBucketsRequest::default()).buckets;
+    let mut all = call!(caller, ListBuckets, proto::ListBucketsRequest::default()).buckets;
     selection.filter(&mut all, bucket_name);
     let (shown, client) = (selection.shown(&all), caller.node_client()?);
     let usages = Vec::from_iter(shown.iter().map(|status| bucket_usage(&client, status)));
@@ -81,9 +81,8 @@ pub async fn buckets(caller: Caller, Query(selection): Query<Selection>) -> Answ
 }
 
 pub async fn file_systems(caller: Caller, Query(selection): Query<Selection>) -> Answer {
-    let mut all =
-        call!(caller, ListObjectStores, list_object_stores, proto::ListObjectStoresRequest {}).stores;
-    let nodes = call!(caller, GetMap, get_map, proto::GetMapRequest { only_nodes: true }).nodes;
+    let mut all = call!(caller, ListObjectStores, proto::ListObjectStoresRequest {}).stores;
+    let nodes = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true }).nodes;
     all.retain(|store| store.kind() == StoreKind::Files);
     selection.filter(&mut all, |store| &store.name);
     let (shown, client) = (selection.shown(&all), caller.node_client()?);
@@ -97,7 +96,7 @@ pub async fn file_systems(caller: Caller, Query(selection): Query<Selection>) ->
 
 pub async fn file_snapshots(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let request = proto::ListFileSnapshotsRequest { file_system: name, skips_sizes: false };
-    let reply = call!(caller, ListFileSnapshots, list_file_snapshots, request);
+    let reply = call!(caller, ListFileSnapshots, request);
     Ok(Json(reply.snapshots.iter().map(FileSnapshotView::of).map(value).collect()))
 }
 

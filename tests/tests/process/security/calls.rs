@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::tokio_stream;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
-use xsan_rpc::calls::{RULES, Rule};
+use xsan_protocol::calls::Rule;
 
 const NESTING_MAX: usize = 3;
 
@@ -29,10 +29,14 @@ pub struct Schema {
 impl Schema {
     pub fn read() -> Self {
         let mut schema = Self::default();
-        let list =
-            |folder| fs::read_dir(format!("{}/../{folder}/proto", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        for file in ["protocol", "services/metadata/core"].into_iter().flat_map(list) {
-            let text = fs::read_to_string(file.unwrap().path()).unwrap();
+        let list = |folder| fs::read_dir(format!("{}/../{folder}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        for file in ["protocol/proto", "protocol/proto/formats", "services/metadata/core/proto"]
+            .into_iter()
+            .flat_map(list)
+            .map(|file| file.unwrap().path())
+            .filter(|path| path.is_file())
+        {
+            let text = fs::read_to_string(file).unwrap();
             let text = Vec::from_iter(text.lines().filter_map(|line| line.split("//").next())).join(" ");
             let package = text.split("package ").nth(1).and_then(|rest| rest.split(';').next()).unwrap();
             let mut scopes: Vec<String> = Vec::new();
@@ -148,10 +152,10 @@ impl Decoder for Raw {
 fn every_call_has_one_role() {
     let calls = Schema::read().calls;
     let without = Vec::from_iter(calls.iter().map(|call| &call.path).filter(|path| Rule::of(path).is_none()));
-    assert!(without.is_empty(), "add these to common/rpc/src/calls.rs: {without:?}");
+    assert!(without.is_empty(), "add these to protocol/src/calls/table.rs: {without:?}");
     assert_eq!(
         calls.len(),
-        RULES.len(),
-        "common/rpc/src/calls.rs has a call twice, or one that does not exist"
+        Rule::all().count(),
+        "protocol/src/calls/table.rs has a call twice, or one that does not exist"
     );
 }

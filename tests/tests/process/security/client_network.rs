@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tonic::transport::Endpoint;
-use xsan_rpc::calls::Rule;
+use xsan_protocol::calls::Rule;
 use xsan_tests::cluster::node::{Security, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE};
 use xsan_tests::load::nbd::Client;
