@@ -49,7 +49,7 @@ pub const START_ERRORS: &[(Code, Restart, &str)] = &[
     (Code::ConfigInvalid, Restart::Never, "a field is wrong, or names a device that can never hold a store"),
     (Code::DataDirUnusable, Restart::Retry, "another process uses the directory, or it is not writable now"),
     (Code::AddressInUse, Restart::Retry, "a process that is stopping still uses the address"),
-    (Code::MemoryShort, Restart::Never, "`dataplane.memory` does not fit the host or the memlock limit"),
+    (Code::MemoryShort, Restart::Never, "`dataplane.memory` does not fit the host"),
     (
         Code::HostShort,
         Restart::Retry,

@@ -50,11 +50,6 @@ pub enum RingError {
         in_container("; start the container with the seccomp profile deploy/seccomp.json")
     )]
     Unavailable { source: io::Error },
-    #[error(
-        "{bytes} bytes could not be registered with io_uring: {source}; the memlock limit is {limit} bytes: {}, or lower dataplane.memory",
-        host::memlock_remedy()
-    )]
-    Memory { bytes: usize, limit: u64, source: io::Error },
     #[error("the devices could not be registered with io_uring: {source}")]
     Devices { source: io::Error },
     #[error("io_uring refused submissions: {source}")]
@@ -68,7 +63,6 @@ fn in_container(remedy: &str) -> &str {
 impl RingError {
     pub const fn code(&self) -> Code {
         match self {
-            Self::Memory { .. } => Code::MemoryShort,
             Self::Unavailable { .. } => Code::Unsupported,
             Self::Devices { .. } => Code::DeviceUnusable,
             Self::Submit { .. } => Code::Internal,
@@ -187,12 +181,12 @@ pub struct DiskRing {
 impl DiskRing {
     /// Creates a ring without regions. The kernel gets up to `depth` operations of each region.
     ///
-    /// With a reactor, the buffers of `pools` are registered.
+    /// With a reactor, the buffers of `pools` are registered, if the kernel can lock them.
     /// Other buffers work too, but the kernel must pin their pages for each operation.
     /// Call this on the thread that submits.
     ///
     /// # Errors
-    /// 11 `MemoryShort`: the memlock limit is too low. 7 `Unsupported`.
+    /// 7 `Unsupported`.
     pub fn new(
         reactor: Option<Rc<Reactor>>,
         pools: &[&'static BufferPool],
@@ -216,6 +210,14 @@ impl DiskRing {
             free: Vec::new(),
             counters: RingCounters::default(),
         })
+    }
+
+    /// Why the kernel has refused to lock the buffers.
+    pub fn unlocked(&self) -> Option<&str> {
+        match &self.queue {
+            Queue::Uring(uring) => uring.unlocked.as_deref(),
+            Queue::Threads(_) => None,
+        }
     }
 
     /// Adds a region, and returns the slot by which actions name it.

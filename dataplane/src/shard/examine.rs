@@ -154,15 +154,18 @@ fn polling(is_on: bool, cores: &[usize], host: &HostCores, has_io_uring: bool) -
 
 fn memory(needs: Needs, is_locked: bool) -> Finding {
     let (buffers, limit) = (needs.buffers, os::memlock_limit());
-    if is_locked && !host::may_lock_memory() && limit < buffers {
-        let message =
-            format!("the node locks {}, but the limit of this user is {}", Amount(buffers), Amount(limit));
+    if needs.leave_half() && is_locked && !host::may_lock_memory() && limit < buffers {
+        let message = format!(
+            "the node is faster if it can lock {}, but the limit of this user is {}",
+            Amount(buffers),
+            Amount(limit)
+        );
         let remedy = if host::is_container() {
             host::memlock_remedy()
         } else {
             "run the command as root, or raise ulimit -l"
         };
-        return Finding::error(Code::MemoryShort, "memory", message, remedy);
+        return Finding::warning("memory", message, remedy);
     }
     let remedy = "add memory, lower dataplane.checksum_cache, or give the node fewer devices";
     match (needs.fit(), needs.leave_half()) {

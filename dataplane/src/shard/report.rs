@@ -166,6 +166,7 @@ impl Shard {
             searched: searched.0,
             unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
+            unlocked_buffers: self.ring.as_ref().and_then(|ring| ring.unlocked()).map(str::to_owned),
             no_io_uring: self.no_io_uring.as_ref().map(|no| format!("{}; {}", no.cause, no.remedy)),
             // Shard 0 adds the open volumes of all shards.
             ..proto::DataStatus::default()

@@ -68,7 +68,7 @@ errors! {
     8   ConfigInvalid       Never   "a setting in the configuration of the node is not valid" "correct the field that the message names";
     9   DataDirUnusable     Never   "the node cannot use its data directory" "check that the directory is writable, has free space and is not used by another node";
     10  AddressInUse        Never   "another program uses an address or port of the node" "stop the other program, or configure another port";
-    11  MemoryShort         Never   "the node cannot get the memory that its buffers or its devices need" "add memory, lower dataplane.memory or dataplane.checksum_cache, or raise the memlock limit of the service; a container needs the capability IPC_LOCK";
+    11  MemoryShort         Never   "the node cannot get the memory that its buffers or its devices need" "add memory, or lower dataplane.memory or dataplane.checksum_cache";
     12  Unreachable         Backoff "no node answers at the address" "check that the node runs and is reachable, or name another node with --address or XSAN_ADDRESS";
     13  HostShort           Backoff "the host has too little free memory, lockable memory, file descriptors or threads" "wait, because the node tries again by itself; if the error stays, stop other programs or raise the limits of the service";
     14  FileInvalid         Never   "a file is damaged, incomplete, or of another kind" "name another file, or write this one again";

@@ -546,6 +546,9 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
             format!("it uses epoll and threads instead of io_uring: {why}"),
         );
     }
+    if let Some(why) = answer.status.data.as_ref().and_then(|data| data.unlocked_buffers.as_ref()) {
+        found.add(Check::BuffersUnlocked, object(), format!("its buffers are not locked: {why}"));
+    }
     if let Some(keys) = answer.status.data.as_ref().and_then(|data| data.keys.as_ref()) {
         if !keys.problem.is_empty() {
             found.add(Check::KeyUnusable, object(), keys.problem.clone());

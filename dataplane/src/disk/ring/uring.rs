@@ -7,6 +7,8 @@ use std::os::fd::AsRawFd;
 use std::rc::Rc;
 
 use io_uring::{Probe, opcode, types};
+use xsan_common::config::size::Amount;
+use xsan_common::host;
 
 use super::{RingError, SLOTS_MAX, Transfer, TransferKind};
 use crate::disk::buffers::BufferPool;
@@ -26,6 +28,8 @@ struct Registration {
 pub(super) struct Uring {
     pub(super) reactor: Rc<Reactor>,
     registrations: Vec<Registration>,
+    /// Why the buffers are not registered.
+    pub(super) unlocked: Option<String>,
     has_writev_fixed: bool,
 }
 
@@ -34,11 +38,14 @@ impl Uring {
     pub(super) fn new(reactor: Rc<Reactor>, pools: &[&'static BufferPool]) -> Result<Self, RingError> {
         let registered = reactor.register(|ring| ring.register_files_sparse(SLOTS_MAX as u32));
         registered.map_err(|source| RingError::Devices { source })?;
-        let registrations = register_arenas(&reactor, pools)?;
+        let (registrations, unlocked) = match register_arenas(&reactor, pools) {
+            Ok(registrations) => (registrations, None),
+            Err(error) => (Vec::new(), Some(why_unlocked(&error))),
+        };
         let mut probe = Probe::new();
         let probed = reactor.register(|ring| ring.register_probe(&mut probe)).is_ok();
         let has_writev_fixed = probed && probe.is_supported(opcode::WritevFixed::CODE);
-        Ok(Self { reactor, registrations, has_writev_fixed })
+        Ok(Self { reactor, registrations, unlocked, has_writev_fixed })
     }
 
     /// Registers the device of a slot, or removes it.
@@ -99,7 +106,15 @@ impl Uring {
     }
 }
 
-fn register_arenas(reactor: &Reactor, pools: &[&'static BufferPool]) -> Result<Vec<Registration>, RingError> {
+fn why_unlocked(error: &io::Error) -> String {
+    let limit = os::memlock_limit();
+    if error.kind() != io::ErrorKind::OutOfMemory || limit == u64::MAX || host::may_lock_memory() {
+        return error.to_string();
+    }
+    format!("all processes of its user may lock only {}; {}", Amount(limit), host::memlock_remedy())
+}
+
+fn register_arenas(reactor: &Reactor, pools: &[&'static BufferPool]) -> io::Result<Vec<Registration>> {
     let mut registrations = Vec::new();
     for (base, bytes) in pools.iter().map(|pool| pool.arena()) {
         for skip in (0..bytes).step_by(REGISTRATION_BYTES_MAX) {
@@ -118,9 +133,7 @@ fn register_arenas(reactor: &Reactor, pools: &[&'static BufferPool]) -> Result<V
             iov_len: part.end - part.start,
         })
         .collect();
-    let bytes = iovecs.iter().map(|iovec| iovec.iov_len).sum();
     // SAFETY: arenas are never unmapped, so the registration stays valid.
-    let registered = reactor.register(|ring| unsafe { ring.register_buffers(&iovecs) });
-    registered.map_err(|source| RingError::Memory { bytes, limit: os::memlock_limit(), source })?;
+    reactor.register(|ring| unsafe { ring.register_buffers(&iovecs) })?;
     Ok(registrations)
 }

@@ -15,9 +15,6 @@ use crate::shard::devices::KeyError;
 use crate::shard::topology::TopologyError;
 use crate::store::{FormatError, OpenError};
 
-/// Spare room in the memlock limit: the kernel counts a huge page whole, even if a buffer covers only a part.
-const MEMLOCK_SPARE: u64 = 4 << 20;
-
 /// Why the data process cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
@@ -35,10 +32,6 @@ pub enum BootError {
     Key { path: PathBuf, source: KeyError },
     #[error(transparent)]
     Ring(#[from] RingError),
-    #[error(
-        "the {needed} bytes of dataplane.memory could not be locked: other processes of the same user hold too much of the memlock limit, {limit} bytes: {source}"
-    )]
-    MemlockInUse { needed: u64, limit: u64, source: std::io::Error },
     #[error(transparent)]
     Bind(#[from] BindError),
     #[error("--socket {socket}: {source}")]
@@ -76,7 +69,6 @@ impl BootError {
             Self::Format { source, .. } => source.code(),
             Self::Open { source, .. } => source.code(),
             Self::Key { source, .. } => source.code(),
-            Self::MemlockInUse { .. } => Code::HostShort,
             Self::Ring(error) => match error {
                 RingError::Unavailable { source } | RingError::Devices { source } => {
                     code_of(source, error.code())
@@ -93,19 +85,6 @@ impl BootError {
             Self::System { source, .. } => code_of(source, Code::Internal),
         }
     }
-
-    /// Converts an error of the device ring; `needed` bytes of buffers had to be locked.
-    ///
-    /// If the limit has room for them, another process holds the locked memory now.
-    /// It may be the previous data process, which the kernel has not removed yet.
-    pub(super) fn of_ring(error: RingError, needed: u64) -> Self {
-        match error {
-            RingError::Memory { limit, source, .. } if limit >= needed + MEMLOCK_SPARE => {
-                Self::MemlockInUse { needed, limit, source }
-            }
-            error => Self::Ring(error),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -118,19 +97,6 @@ mod tests {
 
     fn restart(error: &BootError) -> Restart {
         restart_after(error.code())
-    }
-
-    /// The buffers of a killed process were still locked, and the node stopped for good with exit code 78.
-    #[test]
-    fn a_start_is_retried_while_another_process_holds_locked_memory() {
-        let refused = |limit| {
-            let source = io::Error::from_raw_os_error(libc::ENOMEM);
-            BootError::of_ring(RingError::Memory { bytes: 1 << 20, limit, source }, 1 << 30)
-        };
-        assert_eq!(restart(&refused(2 << 30)), Restart::Retry);
-        assert_eq!(refused(2 << 30).code(), Code::HostShort);
-        assert_eq!(restart(&refused(1 << 29)), Restart::Never, "no later start can lock more than the limit");
-        assert_eq!(refused(1 << 29).code(), Code::MemoryShort);
     }
 
     #[test]

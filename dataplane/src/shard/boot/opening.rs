@@ -44,8 +44,6 @@ pub struct Handover {
     /// The shard sends this to the main thread when it uses the stores.
     ready: Ready,
     main: mpsc::Sender<Result<Ready, BootError>>,
-    /// The locked memory of all shards together.
-    memory_bytes: u64,
 }
 
 impl fmt::Debug for Handover {
@@ -83,7 +81,6 @@ pub(super) fn scratch() -> Result<&'static BufferPool, BootError> {
 
 /// Returns the work of the thread. Its argument has the buffers for opening.
 fn opener(plan: &mut ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
-    let memory_bytes = plan.config.dataplane.memory_bytes(usize::from(plan.shard_count));
     let (plans, failures, failed_before) = (
         plan.stores.take().expect("a shard has one opener"),
         plan.failures.clone(),
@@ -101,7 +98,7 @@ fn opener(plan: &mut ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(
                 damaged_stores: opened.damaged(),
                 lost_device: opened.lost_device.take(),
             };
-            let handover = Box::new(Handover { opened, ready, main, memory_bytes });
+            let handover = Box::new(Handover { opened, ready, main });
             inbox.send(Message::StoresOpen(handover)).expect("the inbox of a starting shard has room");
             scratch.release_free_memory();
         }
@@ -157,17 +154,19 @@ impl Shard {
 
     /// Takes over the stores, and reports that to the main thread.
     pub(in crate::shard) fn on_stores_open(&mut self, handover: Handover) {
-        let Handover { opened, ready, main, memory_bytes } = handover;
+        let Handover { opened, ready, main } = handover;
         self.broken_stores = opened.broken;
-        let taken = self.take_stores(opened.stores, memory_bytes);
+        let taken = self.take_stores(opened.stores);
         // The main thread may be exiting already because of another shard.
         let _ = main.send(taken.map(|()| ready));
     }
 
     /// Creates the ring, and adds the stores.
-    fn take_stores(&mut self, opened: Vec<OpenStore>, memory_bytes: u64) -> Result<(), BootError> {
-        let ring = DiskRing::new(Reactor::of_thread(), &[self.buffers], RING_DEPTH);
-        let ring = ring.map_err(|error| BootError::of_ring(error, memory_bytes))?;
+    fn take_stores(&mut self, opened: Vec<OpenStore>) -> Result<(), BootError> {
+        let ring = DiskRing::new(Reactor::of_thread(), &[self.buffers], RING_DEPTH)?;
+        if let Some(why) = ring.unlocked() {
+            tracing::warn!("the buffers of a shard are not locked: {why}");
+        }
         let handle = self.handle.clone();
         ring.watch(move || handle.push(Event::Wake))?;
         self.ring = Some(ring);

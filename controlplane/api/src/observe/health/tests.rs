@@ -477,6 +477,14 @@ fn the_reason_for_an_absent_service_decides_the_remedy() {
 }
 
 #[test]
+fn a_node_with_unlocked_buffers_is_named() {
+    let mut answers = answers(3, &[]);
+    let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
+    data.unlocked_buffers = Some("the limit is low".into());
+    assert_eq!(found(&state(3, 3), answers), pairs(&[("BUFFERS_UNLOCKED", "node n2")]));
+}
+
+#[test]
 fn a_node_without_io_uring_is_named() {
     let mut answers = answers(3, &[]);
     let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");
