@@ -3,7 +3,7 @@
 # Source this file after `set -euo pipefail`.
 
 root=$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/.." && pwd)
-# Longest path of a cluster's directory in bytes. It equals WORK_PATH_MAX of tests/src/cluster.rs.
+# Longest path of a cluster's directory in bytes. It equals WORK_PATH_MAX of tests/harness/src/cluster.rs.
 readonly WORK_PATH_MAX=70
 work=
 program=

@@ -108,7 +108,7 @@ impl Browser {
         if self.value("typeof axe")? == "undefined" {
             let file = concat!(
                 env!("CARGO_MANIFEST_DIR"),
-                "/../target/page-linters/node_modules/axe-core/axe.min.js"
+                "/../../target/page-linters/node_modules/axe-core/axe.min.js"
             );
             self.post("/execute/sync", &json!({ "script": fs::read_to_string(file)?, "args": [] }))?;
         }

@@ -15,7 +15,7 @@ use crate::support::wait::{Look, until};
 
 /// The path of `prometheus` or `promtool`.
 pub fn program(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/prometheus").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/prometheus").join(name)
 }
 
 pub struct Prometheus {

@@ -23,7 +23,7 @@ const SEED: u64 = 84;
 
 /// Paths of the packed directories, one for each release.
 pub fn archives() -> Result<Vec<PathBuf>> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../released");
     let entries = fs::read_dir(&directory).with_context(|| directory.display().to_string())?;
     entries.map(|entry| Ok(entry?.path())).collect()
 }
