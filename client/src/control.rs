@@ -26,16 +26,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status};
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::calls::{self, ClusterCall, Effect};
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed, Call};
-use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto;
-use xsan_protocol::proto::cluster_client::ClusterClient;
-use xsan_protocol::proto::raft_client::RaftClient;
 use xsan_rpc::{Credentials, Dialer};
 
 use crate::address::Address;

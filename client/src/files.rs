@@ -15,7 +15,6 @@ mod put;
 use std::time::Duration;
 
 use tonic::transport::Channel;
-use tonic::{Response, Status};
 use xsan_protocol::calls::{self, Effect};
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{PATH_BYTES_MAX, describe};

@@ -59,14 +59,12 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
-use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_protocol::proto::raft_server::RaftServer;
 use xsan_rpc::Roles;
 use xsan_rpc::listen::{self, Listeners};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Key, Trust, View, certificates};
 
-use crate::link;
 use crate::link::server::LinkServer;
 
 /// Threads of Raft's runtime.

@@ -6,7 +6,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::{calls, proto};
 
-use super::{ControlClient, Effect};
+use super::ControlClient;
 use crate::error::ClientError;
 
 impl ControlClient {

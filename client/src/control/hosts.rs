@@ -2,7 +2,7 @@
 
 use xsan_protocol::{calls, proto};
 
-use super::{ControlClient, Effect};
+use super::ControlClient;
 use crate::error::ClientError;
 
 impl ControlClient {

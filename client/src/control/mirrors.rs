@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use xsan_protocol::calls;
-use xsan_protocol::proto::change_mirror_request::Change;
-use xsan_protocol::proto::{self, ListBackupSchedulesReply, MirrorStatus, PeerStatus};
+use xsan_protocol::proto::{self, MirrorStatus, PeerStatus};
 
-use super::{ControlClient, Effect};
+use super::ControlClient;
 use crate::error::ClientError;
 
 /// A node waits for the peer, which waits for its own leader.

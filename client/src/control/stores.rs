@@ -4,7 +4,7 @@ use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, ObjectStoreStatus, StoreKind};
 
-use super::{ControlClient, Effect};
+use super::ControlClient;
 use crate::error::ClientError;
 
 fn snapshot_name(name: &str, force: bool) -> proto::FileSnapshotName {

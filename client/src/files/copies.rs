@@ -8,7 +8,7 @@ use bytes::Bytes;
 use xsan_protocol::calls;
 use xsan_protocol::proto::{self, FileAttribute, FileInfo, NewFile};
 
-use super::{Effect, FileChange, Result, Service};
+use super::{Effect, FileChange, Result};
 use crate::objects::FileSystem;
 
 /// The attributes that a copy gets, whatever its directory would pass on.

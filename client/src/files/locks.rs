@@ -3,7 +3,7 @@
 use xsan_protocol::calls;
 use xsan_protocol::proto::{self, FilePath};
 
-use super::{Effect, Result, Service};
+use super::{Effect, Result};
 use crate::objects::FileSystem;
 
 impl FileSystem {

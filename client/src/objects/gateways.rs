@@ -10,8 +10,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status};
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed, Call};

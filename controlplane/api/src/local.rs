@@ -15,7 +15,6 @@ use tonic::transport::Server;
 use xsan_common::host::accounts;
 use xsan_control_runtime::socket::bind;
 use xsan_protocol::proto::Role;
-use xsan_protocol::proto::cluster_server::ClusterServer;
 use xsan_rpc::{Roles, Stream};
 use xsan_trust::{Proof, pass};
 

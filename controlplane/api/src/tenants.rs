@@ -4,8 +4,6 @@
 //!
 //! Invariant: a foreign name is refused in the same way whether it exists or not.
 
-use std::fmt::Debug;
-
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;

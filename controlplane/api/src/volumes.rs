@@ -16,7 +16,7 @@ use xsan_protocol::proto;
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::error::ApiError;
-use super::{Context, access, find_volume, in_task, placing, upgrade};
+use super::{Context, find_volume, in_task, placing, upgrade};
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::status::{self, Wanted};

@@ -12,8 +12,6 @@
 //! - A lost close does no harm: every status lists the open volumes.
 
 use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +19,6 @@ use tokio::io::BufReader;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
-use xsan_control_core::placement::{Proposal, ProposedChange};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DataStarted, StoreFailed};
 use xsan_control_core::time::BootTime;
@@ -38,7 +35,7 @@ use xsan_control_runtime::probes::Probes;
 use xsan_control_runtime::proposals::decode_proposals;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Epoch, GroupId, Incarnation, MapVersion, NodeId, StoreId, VolumeId};
+use xsan_protocol::ids::{GroupId, Incarnation, MapVersion, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::{ClusterMap, DamagedStore, DataProcess, MapError};
 use xsan_protocol::proto::group_proposal::Change;
 use xsan_protocol::proto::link_message::Body;
