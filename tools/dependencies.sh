@@ -8,8 +8,8 @@
 dependencies_archive() {
     local cache=${XSAN_CACHE-${XDG_CACHE_HOME:-${HOME:-/nonexistent}/.cache}/xsan} compiler key
     [ -n "$cache" ] && compiler=$(rustc -vV 2>/dev/null) || return 1
-    # Cargo.toml has the profiles, and tools/setup the versions of the public suites.
-    key=$({ echo "$compiler"; cat Cargo.lock Cargo.toml tools/setup; } | sha256sum | cut -c-16)
+    # Cargo.toml has the profiles.
+    key=$({ echo "$compiler"; cat Cargo.lock Cargo.toml; } | sha256sum | cut -c-16)
     echo "$cache/dependencies-$key.tar"
 }
 
@@ -24,7 +24,7 @@ restore_dependencies() {
         echo "test: restored the compiled dependencies from $archive"
     else
         echo "test: $archive cannot be unpacked, so the dependencies are built again" >&2
-        rm -rf target/debug/{.fingerprint,build,deps} target/suites "$archive"
+        rm -rf target/debug/{.fingerprint,build,deps} "$archive"
     fi
 }
 
@@ -37,7 +37,7 @@ keep_dependencies() {
     archive=$(dependencies_archive) || return 0
     if [ -e "$archive" ]; then return; fi
     if mkdir -p "${archive%/*}" && rm -f "${archive%/*}"/dependencies-*.tar* &&
-        tar -c --format=posix -f "$archive.$$" -C target --exclude-from <(own_units) debug/{.fingerprint,build,deps} suites &&
+        tar -c --format=posix -f "$archive.$$" -C target --exclude-from <(own_units) debug/{.fingerprint,build,deps} &&
         mv "$archive.$$" "$archive"; then
         echo "test: kept the compiled dependencies in $archive"
     else

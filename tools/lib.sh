@@ -5,6 +5,8 @@
 root=$(cd "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/.." && pwd)
 # Longest path of a cluster's directory in bytes. It equals WORK_PATH_MAX of tests/harness/src/cluster.rs.
 readonly WORK_PATH_MAX=70
+# Other selections of packages have other features, and so would be built again. The package xsan repeats all programs.
+readonly WORKSPACE=(--locked --workspace --exclude=xsan)
 work=
 program=
 programs=
@@ -50,7 +52,7 @@ check_work_path() {
     fi
 }
 
-# Nodes register their buffers with io_uring. The kernel limits the locked memory of all processes of a user.
+# Measurements need nodes with locked buffers. The kernel limits the locked memory of all processes of a user.
 # The limit does not apply to processes with CAP_IPC_LOCK (bit 14), such as those of root.
 check_memlock() {
     local mib=$1 limit capabilities
@@ -73,14 +75,20 @@ check_machine() {
     check_memlock "$1"
 }
 
-# A build that is not incremental is faster and smaller. But a change between the two kinds builds all crates
-# of XSAN again, so a directory with an incremental build keeps that kind.
-# One codegen unit for each crate takes less processor time. With many cores, it would leave most of them idle.
-# Without debug information, a panic still names its line, and a backtrace its functions.
+# A build that is not incremental takes less processor time. For many edits, set CARGO_INCREMENTAL=1.
+# So does one codegen unit for each crate. With many cores, it would leave most of them idle.
 prefer_whole_builds() {
-    if compgen -G "$root/target/debug/incremental/*" >/dev/null; then return; fi
-    export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
-    if [ "$(nproc)" -le 2 ]; then export CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
+    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+    if [[ $CARGO_INCREMENTAL == 0 && $(nproc) -le 2 ]]; then export CARGO_PROFILE_DEV_CODEGEN_UNITS=1; fi
+}
+
+# Builds the named programs as the tests do, so that those compile none of them again.
+# With any example among its targets, cargo gives all dependencies the features that they have in tests.
+build_for_tests() {
+    "$root/tools/setup"
+    prefer_whole_builds
+    echo "building XSAN (the first time takes up to a quarter of an hour on two cores)"
+    (cd "$root" && cargo build "${WORKSPACE[@]}" --example=errors "${@/#/--bin=}")
 }
 
 # Builds XSAN's programs and one that drives them. The arguments: MiB of the nodes' buffers, and that program.
@@ -89,7 +97,7 @@ build_release() {
     check_machine "$1"
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
-    (cd "$root" && cargo build --release --locked --quiet --workspace --exclude=xsan-{sim,objects-sim,fuzz} \
+    (cd "$root" && cargo build --release --quiet "${WORKSPACE[@]}" --exclude=xsan-{sim,objects-sim,fuzz} \
         --bin=xsan-{node,control,data,meta,mount,libvirt,pool,cli,debug} --bin "$2")
 }
 
@@ -121,12 +129,12 @@ build_commit() {
     local packages=(-p xsan-cli -p xsan-controlplane -p xsan-dataplane)
     # Up to release 0.2.0, xsan-node is a program of the package xsan-cli.
     if [ -d "$directory/source/node" ]; then packages+=(-p xsan-node); fi
-    if [ -d "$directory/source/metadata" ]; then packages+=(-p xsan-meta -p xsan-mount); fi
+    if grep -q '"xsan-meta"' "$directory/source/Cargo.lock"; then packages+=(-p xsan-meta -p xsan-mount); fi
     (cd "$directory/source" &&
         CARGO_TARGET_DIR=$directory/build cargo build --release --locked --quiet "${packages[@]}")
     mkdir -p "$programs.new"
     cp "$directory"/build/release/xsan-{node,control,data,cli} "$programs.new"
-    if [ -d "$directory/source/metadata" ]; then cp "$directory"/build/release/xsan-{meta,mount} "$programs.new"; fi
+    if [ -e "$directory/build/release/xsan-meta" ]; then cp "$directory"/build/release/xsan-{meta,mount} "$programs.new"; fi
     mv "$programs.new" "$programs"
     rm -rf "$directory/build" "$directory/source"
 }

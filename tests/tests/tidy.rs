@@ -10,86 +10,23 @@ use std::path::{Path, PathBuf};
 
 use xsan_protocol::error::Code;
 
+#[path = "tidy/packages.rs"]
+mod packages;
 #[path = "tidy/words.rs"]
 mod words;
 
 const LINES_MAX: usize = 1000;
-
-/// Crates of the workspace, each with the XSAN crates that it may import. Tests may import others.
-const CRATES: &[(&str, &str, &[&str])] = &[
-    ("protocol", "xsan_protocol", &[]),
-    ("nodekit", "xsan_common", &["xsan_protocol"]),
-    ("trust", "xsan_trust", &["xsan_protocol"]),
-    ("dataplane", "xsan_dataplane", &["xsan_protocol", "xsan_trust", "xsan_common"]),
-    ("controlplane/core", "xsan_control_core", &["xsan_protocol"]),
-    (
-        "controlplane",
-        "xsan_controlplane",
-        &["xsan_protocol", "xsan_trust", "xsan_common", "xsan_control_core", "xsan_client"],
-    ),
-    ("client/transfer", "xsan_transfer", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common"]),
-    ("client", "xsan_client", &["xsan_protocol", "xsan_trust"]),
-    ("node", "xsan_node", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common"]),
-    (
-        "mount",
-        "xsan_mount",
-        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_meta_core", "xsan_meta_gateway"],
-    ),
-    ("services/metadata/core", "xsan_meta_core", &["xsan_protocol"]),
-    (
-        "services/metadata/gateway",
-        "xsan_meta_gateway",
-        &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_meta_core"],
-    ),
-    ("services/s3/rights", "xsan_s3_rights", &[]),
-    (
-        "services/s3",
-        "xsan_s3",
-        &[
-            "xsan_protocol",
-            "xsan_trust",
-            "xsan_common",
-            "xsan_meta_core",
-            "xsan_meta_gateway",
-            "xsan_s3_rights",
-        ],
-    ),
-    (
-        "metadata",
-        "xsan_meta",
-        &[
-            "xsan_transfer",
-            "xsan_protocol",
-            "xsan_trust",
-            "xsan_client",
-            "xsan_common",
-            "xsan_meta_core",
-            "xsan_meta_gateway",
-            "xsan_s3",
-        ],
-    ),
-    ("xsan-cli", "xsan_cli", &["xsan_protocol", "xsan_trust", "xsan_client", "xsan_common", "xsan_transfer"]),
-    ("csi", "xsan_csi", &["xsan_protocol", "xsan_client", "xsan_common"]),
-    ("tests", "xsan_tests", &["xsan_protocol", "xsan_trust"]),
-];
 
 /// Modules of the data plane, from the highest level to the lowest.
 /// A module imports only from its own level and lower ones. `net` and `disk` share a level.
 const DATAPLANE_LEVELS: &[&[&str]] =
     &[&["shard"], &["gateway"], &["volume"], &["replication"], &["store"], &["net", "disk"], &["io"]];
 
-/// Modules of the control process, in the same way.
+/// Modules of the control plane's runtime, in the same way.
 const CONTROLPLANE_LEVELS: &[&[&str]] = &[
-    &["recovery"],
-    &["node"],
-    &["web"],
-    &["api"],
-    &["observe"],
-    &["link"],
     &["heartbeat"],
     &["security"],
     &["scrub", "smart"],
-    &["guests"],
     &["event_file"],
     &["controller"],
     &["membership"],
@@ -97,8 +34,6 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
     &["data_process", "meta_process"],
     &["host"],
     &["asked_peers", "directories", "last_backup", "problems"],
-    &["raft"],
-    &["clock"],
 ];
 
 /// Modules that every level may import. They hold data that the levels pass to each other.
@@ -263,11 +198,12 @@ fn programs_write_through_the_output_module() {
 #[test]
 fn every_call_has_a_handler() {
     let is_api = |file: &Source| {
-        ["controlplane/api/src", "services/metadata/src"].iter().any(|api| file.name.starts_with(api))
+        ["controlplane/api/src", "services/metadata/src", "services/workers/src"]
+            .iter()
+            .any(|api| file.name.starts_with(api))
     };
     let is_handler = |file: &Source| is_api(file) && !file.is_tests();
     let starts = [
-        "{",
         "Raft for ",
         "MetaLink for ",
         "Objects for ",
@@ -278,14 +214,15 @@ fn every_call_has_a_handler() {
     ];
     let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);
     let handlers: Vec<String> = handlers.collect();
-    let blocks =
-        handlers.iter().flat_map(|text| text.split("\nimpl ").flat_map(|text| text.split("\ncalls! ")));
+    let blocks = handlers.iter().flat_map(|text| text.split("\nimpl "));
     let services: String =
         blocks.filter(|block| starts.iter().any(|start| block.starts_with(start))).collect();
     let services = services.replace('_', "");
     let definitions = files(&[".proto"]);
-    // The services of xsan-csi have no default methods.
-    let definitions = definitions.iter().filter(|file| !file.name.starts_with("csi/"));
+    // The services of xsan-csi have no default methods, and a call of `Cluster` does not compile without a handler.
+    let definitions = definitions
+        .iter()
+        .filter(|file| !file.name.starts_with("services/csi/") && !file.name.ends_with("/api.proto"));
     let lines = definitions.flat_map(|file| file.text.lines());
     let calls: Vec<&str> =
         lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).collect();
@@ -311,19 +248,6 @@ fn comments_contain_no_tests() {
     assert_none("code in comments; mark it as `text`, or make it a test or an example", &broken);
 }
 
-/// A release builds the default members. A crate of tests among them would enable `xsan-dataplane/testing`.
-#[test]
-fn the_default_members_are_the_product() {
-    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let list = |key: &str| -> Vec<&str> {
-        let (_, rest) = manifest.split_once(&format!("\n{key} = [")).unwrap();
-        rest.split(']').next().unwrap().split('"').skip(1).step_by(2).collect()
-    };
-    let mut product = list("members");
-    product.retain(|member| !member.starts_with("tests") && !member.starts_with("benches"));
-    assert_eq!(list("default-members"), product);
-}
-
 #[test]
 fn no_file_contains_a_path_of_one_machine() {
     let roots = ["/root/", "/home/", "/work/"];
@@ -346,55 +270,6 @@ fn no_file_contains_a_path_of_one_machine() {
     assert_none("paths of one machine", &broken);
 }
 
-#[test]
-fn crates_import_in_one_direction() {
-    let mut broken = Vec::new();
-    for file in rust_files() {
-        let Some((directory, own, allowed)) = crate_of(&file) else {
-            assert!(file.name.starts_with("benches/"), "{} belongs to no known crate", file.name);
-            continue;
-        };
-        if !file.name.starts_with(&format!("{directory}/src/")) {
-            continue;
-        }
-        for (number, line) in file.product_lines() {
-            for (_, other, _) in CRATES {
-                let used = contains_word(line, other);
-                if used && other != own && !allowed.contains(other) {
-                    broken.push(format!("{}:{number}: {}", file.name, line.trim()));
-                }
-            }
-        }
-    }
-    assert_none("imports against the direction of the crates", &broken);
-}
-
-/// One such dependency made the data plane and the simulator use unoptimised iterators, and all tests slow.
-#[test]
-fn no_dependency_of_a_plane_is_built_without_optimisation() {
-    let [manifest, lock] =
-        ["Cargo.toml", "Cargo.lock"].map(|name| fs::read_to_string(root().join(name)).unwrap());
-    let mut needed = vec!["xsan-dataplane", "xsan-controlplane"];
-    for index in 0.. {
-        let Some(name) = needed.get(index).map(|name| format!("name = \"{name}\"\n")) else { break };
-        let lines = lock.split("[[package]]\n").filter(|entry| entry.starts_with(&name)).flat_map(str::lines);
-        for dependency in lines.filter_map(|line| line.strip_prefix(" \"")?.split(['"', ' ']).next()) {
-            if !needed.contains(&dependency) {
-                needed.push(dependency);
-            }
-        }
-    }
-    assert!(needed.contains(&"rcgen"), "only {needed:?} were found: the walk is broken");
-    let is_unoptimised =
-        |name: &&str| manifest.contains(&format!("[profile.dev.package.{name}]\nopt-level = 0"));
-    let broken = Vec::from_iter(needed.into_iter().filter(is_unoptimised).map(str::to_owned));
-    assert_none("dependencies of the data plane or the control plane at opt-level 0", &broken);
-}
-
-fn crate_of(file: &Source) -> Option<&'static (&'static str, &'static str, &'static [&'static str])> {
-    CRATES.iter().find(|(directory, ..)| file.name.starts_with(&format!("{directory}/")))
-}
-
 fn contains_word(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
         let is_part = |c: char| c.is_alphanumeric() || c == '_';
@@ -409,7 +284,7 @@ fn modules_of_the_data_plane_import_downwards() {
 
 #[test]
 fn modules_of_the_control_plane_import_downwards() {
-    assert_imports_go_downwards("controlplane/src/", CONTROLPLANE_LEVELS);
+    assert_imports_go_downwards("controlplane/runtime/src/", CONTROLPLANE_LEVELS);
 }
 
 fn assert_imports_go_downwards(directory: &str, levels: &[&[&str]]) {
@@ -502,7 +377,7 @@ fn the_core_uses_no_clock_file_socket_or_thread() {
 fn unsafe_code_of_the_data_plane_is_only_in_allowed_paths() {
     let mut broken = Vec::new();
     for file in rust_files() {
-        let is_product = file.name.starts_with("dataplane/src/") || file.name.starts_with("protocol/src/");
+        let is_product = file.name.starts_with("dataplane/src/") || file.name.starts_with("protocol/");
         if !is_product || UNSAFE_ALLOWED.iter().any(|place| file.name.starts_with(place)) {
             continue;
         }
@@ -555,8 +430,17 @@ fn links_between_documents_are_valid() {
 #[test]
 fn paths_in_the_architecture_document_exist() {
     let root = root();
-    let page = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
-    let places = ["", "dataplane/src", "protocol/src", "controlplane/src", "controlplane/core/src"];
+    let page: String = files(&["ARCHITECTURE.md"]).into_iter().map(|file| file.text).collect();
+    let places = [
+        "",
+        "dataplane/src",
+        "protocol/formats/src",
+        "controlplane/src",
+        "controlplane/core/src",
+        "controlplane/runtime/src",
+        "controlplane/api/src",
+        "controlplane",
+    ];
     let mut broken = Vec::new();
     let mut checked = 0;
     for name in page.split('`').skip(1).step_by(2) {
@@ -623,11 +507,14 @@ fn comments_and_documents_are_in_plain_english() {
     assert_none("words that hide the subject or are not the field's own", &broken);
 }
 
-/// A script may call tools/setup directly, through `build_release` of tools/lib.sh, or through tools/test.
+/// A script may call tools/setup directly, through a function of tools/lib.sh, or through tools/test.
 #[test]
 fn every_script_installs_its_tools() {
-    let calls =
-        |text: &str| ["tools/setup", "build_release", "tools/test"].iter().any(|call| text.contains(call));
+    let calls = |text: &str| {
+        ["tools/setup", "build_release", "build_for_tests", "tools/test"]
+            .iter()
+            .any(|call| text.contains(call))
+    };
     let lines = |text: &str| -> String {
         text.lines().filter(|line| !line.trim_start().starts_with('#')).collect::<Vec<_>>().join("\n")
     };

@@ -69,12 +69,14 @@ macro_rules! confine {
     (whole) => {};
 }
 
+/// The node and the caller.
+type Asked = Box<(Context, Admission)>;
 type Work = Boxed<'static, Result<Bytes, ApiError>>;
 
 struct Route {
     call: &'static str,
     level: Option<(FeatureLevel, &'static str)>,
-    prepare: fn(Box<(Context, Admission)>, Bytes) -> Result<Work, Status>,
+    prepare: fn(Asked, Bytes) -> Result<Work, Status>,
 }
 
 macro_rules! routes {
@@ -88,7 +90,7 @@ macro_rules! routes {
 }
 xsan_protocol::with_cluster_calls!(routes);
 
-fn prepare<C: Handler + Confined>(asked: Box<(Context, Admission)>, bytes: Bytes) -> Result<Work, Status> {
+fn prepare<C: Handler + Confined>(asked: Asked, bytes: Bytes) -> Result<Work, Status> {
     let request = C::decode_request(bytes)?;
     Ok(Box::pin(async move {
         let (context, by) = &*asked;

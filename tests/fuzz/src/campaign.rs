@@ -61,7 +61,7 @@ fn capture_panics() {
 /// The innermost function of XSAN on the stack. It replaces a location inside the standard library.
 fn caller() -> Option<(String, u32)> {
     let stack = Backtrace::force_capture().to_string();
-    let own = ["/dataplane/src/", "/protocol/src/", "/controlplane/src/", "/common/src/"];
+    let own = ["/dataplane/src/", "/protocol/src/", "/protocol/formats/", "/controlplane/", "/common/src/"];
     let line = stack.lines().find(|line| own.iter().any(|part| line.contains(part)))?;
     let mut parts = line.trim().trim_start_matches("at ").rsplitn(3, ':').skip(1);
     let number = parts.next()?.parse().ok()?;

@@ -20,16 +20,15 @@ use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
 
 const MIB: u64 = 1 << 20;
-const GIB: u64 = 1 << 30;
 const VOLUME: &str = "vm-storage-001";
 /// Size of the image, which fills the first half of the volume. fio and the writer use the second half.
-const IMAGE_BYTES: u64 = GIB;
-const IMAGE_CONTENT_BYTES: u64 = 400 * MIB;
-const VOLUME_BYTES: u64 = 2 * GIB;
-const FIO_BYTES: u64 = 256 * MIB;
-const FIO_TIME: Duration = Duration::from_secs(15);
-const WRITER_FIRST_PAGE: u64 = (IMAGE_BYTES + GIB / 2) / 4096;
-const WRITER_PAGES: u64 = GIB / 2 / 4096;
+const IMAGE_BYTES: u64 = 192 * MIB;
+const IMAGE_CONTENT_BYTES: u64 = 48 * MIB;
+const VOLUME_BYTES: u64 = 2 * IMAGE_BYTES;
+const FIO_BYTES: u64 = 64 * MIB;
+const FIO_TIME: Duration = Duration::from_secs(10);
+const WRITER_FIRST_PAGE: u64 = (IMAGE_BYTES + FIO_BYTES) / 4096;
+const WRITER_PAGES: u64 = 32 * MIB / 4096;
 const WRITER_SEED: u64 = 1;
 const BUCKET: &str = "backups";
 const OBJECT: &str = "backups/image.qcow2";
@@ -72,9 +71,9 @@ impl Demo {
     }
 
     fn run(&mut self) -> Result<()> {
-        self.say("three nodes found a secure cluster, each with a device of its own (a file of 6 GiB)");
+        self.say("three nodes found a secure cluster, each with a device of its own (a file of 1 GiB)");
         let options = NodeOptions {
-            file_size: "6GiB".to_owned(),
+            file_size: "1GiB".to_owned(),
             security: Security::Secure,
             ..NodeOptions::default()
         };
@@ -84,10 +83,10 @@ impl Demo {
         }
         self.show(
             &cluster,
-            &["volume", "create", "--name", VOLUME, "--size", "2GiB", "--replica-count", "3"],
+            &["volume", "create", "--name", VOLUME, "--size", "384MiB", "--replica-count", "3"],
         )?;
 
-        self.say("making an ext4 image of 1 GiB from files of this machine");
+        self.say("making an ext4 image of 192 MiB from files of this machine");
         let image = Image::make(cluster.directory(), IMAGE_BYTES, IMAGE_CONTENT_BYTES)?;
         self.say(format!("  {} files, {} MiB", image.file_count, image.content_bytes / MIB));
         let uri = cluster.uri(GATEWAY, VOLUME);

@@ -1,8 +1,11 @@
 //! A node with little memory for checksums, and a device for which it has too little memory.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::faults::device::LoopDevice;
 use xsan_tests::load::fio::Job;
 
@@ -66,4 +69,29 @@ fn such_a_device_in_the_configuration_fails_alone() {
     cluster.wait_finding("STORE_FAILED", "2.00 TiB for the index", true).unwrap();
     cluster.connect(0, "vm").unwrap().read(0, &mut [0; 4096]).unwrap();
     cluster.kill_all().unwrap();
+}
+
+/// With the default limit of a user, the node ended with error 11.
+#[test]
+fn a_node_that_cannot_lock_its_buffers_serves_and_says_so() {
+    let programs = tempfile::tempdir().unwrap();
+    for name in ["xsan-node", "xsan-cli"] {
+        let (path, limited) =
+            (programs.path().join(name), "prlimit --memlock=8388608 setpriv --bounding-set=-ipc_lock");
+        fs::write(&path, format!("#!/bin/sh\nexec {limited} '{}' \"$@\"\n", program(name).display()))
+            .unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let options = NodeOptions {
+        programs: Some(programs.path().into()),
+        forbids_io_uring: |_| false,
+        ..NodeOptions::small()
+    };
+    let cluster = Cluster::start_with(2, options).unwrap();
+    cluster.wait_finding("BUFFERS_UNLOCKED", "node-002", true).unwrap();
+    cluster.create_volume("disk", "16MiB", 2).unwrap();
+    let (data, mut back) = (vec![7; 8 << 20], vec![0; 8 << 20]);
+    cluster.connect(0, "disk").unwrap().write(512, &data).unwrap();
+    cluster.connect(1, "disk").unwrap().read(512, &mut back).unwrap();
+    assert!(back == data);
 }

@@ -1,6 +1,7 @@
 //! Tests one connection with a real Raft: without a leader, and as a cluster of one node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use tokio::time::Instant;
 use xsan_control_core::sample;

@@ -1,0 +1,38 @@
+# shellcheck shell=bash
+# The tier of each test, as filters of cargo-nextest. tools/test sources this file.
+# UNIT and SECOND are remainders, so every test has a tier. A new test with nodes runs in .ci/run.
+
+# Prints the filter for the tests with nodes whose paths begin with one of the arguments.
+with_nodes() {
+    local IFS='|'
+    echo "(binary(=process) & test(/^($*)/))"
+}
+
+NODES='(binary(=process) | binary(=harness))'
+
+# The first tier. Pinned seeds compute for long, and use no clock.
+SEEDS='(package(=xsan-sim) | package(=xsan-objects-sim) | package(=xsan-fuzz) | binary(=loom) |
+    test(/^(store::tests::(relog|crash|random)|replication::tests::cluster)::/))'
+UNIT="not ($NODES | $SEEDS)"
+# docs/testing/README.md says which of these show each rule of docs/durability.md.
+FIRST_AS_USER=$(with_nodes basics::{data_written,sectors,a_clean_stop} corruption:: faults::{all_nodes,histories} \
+    buckets::commands objects::no_change moves::a_volume_with start::an_outdated_store releases::)
+FIRST_AS_ROOT=$(with_nodes durability:: power:: file_commands:: files::no_change network::all_nodes_killed)
+FIRST="($FIRST_AS_USER | $FIRST_AS_ROOT)"
+
+# The slices of the long tier.
+GUESTS=$(with_nodes guests::)
+declare -A SLICES=(
+    [guest-disks]=$(with_nodes 'guests::\w+$')
+    [guest-formats]=$(with_nodes guests::{formats,exports}::)
+    [guest-nvme]=$(with_nodes guests::nvme::)
+    [browser]=$(with_nodes page::daily_work::)
+    [suites]=$(with_nodes files::public_suites s3::programs::)
+    [soaks]=$(with_nodes timed::mix:: sharing::random_calls)
+    [large]=$(with_nodes s3::large::)
+)
+SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]})"
+
+SECOND="$NODES - $FIRST$(printf ' - %s' "${SLICES[@]}")"
+# shellcheck disable=SC2034
+readonly UNIT SECOND
