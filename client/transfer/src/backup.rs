@@ -12,7 +12,6 @@ mod buckets;
 mod chunks;
 mod create;
 mod delete;
-mod error;
 mod files;
 mod identity;
 mod list;
@@ -23,60 +22,20 @@ mod repository;
 mod restore;
 pub(crate) mod s3;
 mod source;
+mod stored;
 
 use std::time::SystemTime;
 
+pub use crate::error::backup::{BackupError, Damage, Loss, RepositoryError};
+pub use crate::saved::{PointInfo, SourceKind};
 pub use create::{CreateOptions, Deletions, Plan, Planned, Saved, create, plan};
 pub use delete::{DeleteOptions, delete};
-pub use error::{BackupError, Damage, Loss, RepositoryError};
 pub use list::{Listing, PointState, list, verify};
 pub use packing::Passphrase;
-use point::Point;
 pub use repository::Place;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use s3::{S3Keys, S3Settings};
-pub use source::{SourceKind, find_source};
-
-/// One saved state of a volume, file system or bucket.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PointInfo {
-    /// That of a file system ends with a colon, and that of a bucket with a slash.
-    pub volume: String,
-    pub kind: SourceKind,
-    /// All points of one backup have the same.
-    pub id: String,
-    /// The point that the changes build on. `None`: it has all data.
-    pub base: Option<String>,
-    pub created_unix_ms: u64,
-    pub size_bytes: u64,
-    /// Its space in the repository, without that of its base.
-    pub stored_bytes: u64,
-    pub is_encrypted: bool,
-    /// The id of the volume's cluster. Release 0.3.0 did not record it.
-    pub cluster: Option<String>,
-    /// Tells apart volumes of the same name.
-    pub volume_created_unix_ms: u64,
-    /// The last point from before each time that the volume has lost data.
-    pub before_losses: Vec<String>,
-}
-
-impl PointInfo {
-    fn of(point: &Point) -> Self {
-        Self {
-            volume: point.volume.clone(),
-            kind: SourceKind::of(&point.volume),
-            id: point.id.clone(),
-            base: point.base.clone(),
-            created_unix_ms: point.created_unix_ms,
-            size_bytes: point.size_bytes,
-            stored_bytes: point.stored_bytes(),
-            is_encrypted: point.seal.is_some(),
-            cluster: point.cluster.clone(),
-            volume_created_unix_ms: point.volume_created_unix_ms,
-            before_losses: point.before_losses.clone(),
-        }
-    }
-}
+pub use source::find_source;
 
 fn now_unix_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)

@@ -22,7 +22,8 @@ use crate::writer::all_changes;
 mod chain;
 mod import;
 
-pub use import::{Difference, ImportOptions, Step, import};
+pub use crate::error::Difference;
+pub use import::{ImportOptions, Step, import};
 
 /// Changes that wait for the writer of their file.
 const CHANGES_QUEUED: usize = 16;

@@ -1,13 +1,15 @@
 //! The errors of transfers, each with its number of the error table.
 
+pub mod backup;
+pub mod image;
+
 use std::{fmt, io};
 
 use xsan_client::{ChangesError, ClientError, DiskError, ObjectError, VolumeError};
 use xsan_protocol::error::Code;
 
-use crate::backup::{BackupError, RepositoryError};
-use crate::diff::Difference;
-use crate::image::ImageError;
+use backup::{BackupError, RepositoryError};
+use image::ImageError;
 
 /// The reason why a transfer failed.
 #[derive(Debug, thiserror::Error)]
@@ -200,4 +202,23 @@ impl<T> About<T> for Result<T, ClientError> {
     fn about(self, kind: &str, name: &str) -> Result<T, TransferError> {
         self.map_err(|source| TransferError::Cluster { object: format!("{kind} {name}"), source })
     }
+}
+
+/// Why a volume cannot take the changes of a file. The text completes "the volume".
+#[derive(Debug, thiserror::Error)]
+pub enum Difference {
+    #[error("has a snapshot {name} already, with the content of {origin}: this file was imported already")]
+    Imported { name: String, origin: String },
+    #[error("has a snapshot {name} already")]
+    SnapshotExists { name: String },
+    #[error("is open at {}", nodes.join(", "))]
+    Open { nodes: Vec<String> },
+    #[error("lacks the snapshot {base}, which the changes build on")]
+    BaseMissing { base: String },
+    #[error("was shrunk since its snapshot {base}, and lacks data that the changes build on")]
+    Shrunk { base: String },
+    #[error("has changed since its snapshot {base}")]
+    Changed { base: String },
+    #[error("has data; a complete backup needs an empty volume")]
+    NotEmpty,
 }

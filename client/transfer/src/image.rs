@@ -6,10 +6,10 @@
 mod backing;
 mod content;
 mod ends;
-mod error;
 mod export;
 mod header;
 mod import;
+mod options;
 mod qemu;
 mod scratch;
 mod server;
@@ -26,10 +26,11 @@ use xsan_client::ControlClient;
 use xsan_protocol::proto::HoldMode;
 
 use crate::error::TransferError;
+pub use crate::error::image::{ImageError, ZIP_PASSWORD};
 use crate::writer::{is_incomplete, when_closed};
-pub use error::{ImageError, ZIP_PASSWORD};
 pub use export::{ExportOptions, Exported, export};
-pub use import::{ImportOptions, Imported, import};
+pub use import::{Imported, import};
+pub use options::ImportOptions;
 
 /// The formats that can be exported. An import recognises further ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -51,6 +51,7 @@ mod monitor;
 mod pages;
 pub mod partial;
 mod properties;
+mod saved;
 pub mod sync;
 mod writer;
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::watch;
 
-use crate::backup::PointInfo;
 use crate::error::TransferError;
+use crate::saved::PointInfo;
 
 /// How often a counter is read for its progress.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

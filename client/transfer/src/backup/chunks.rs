@@ -19,10 +19,10 @@ use prost::Message;
 pub use read::{Content, Parts, for_each};
 pub use write::{Cutter, Target, Writer};
 
-use super::error::Damage;
 use super::point::Point;
 use super::repository::Repository;
 use crate::error::TransferError;
+use crate::error::backup::Damage;
 
 /// A chunk ends at each multiple of this offset in its file or value, and before each hole.
 pub const CHUNK_BYTES: u64 = 1 << 20;

@@ -18,17 +18,18 @@ use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
 use super::chunks::Target;
-use super::error::{BackupError, Damage, Loss};
 use super::identity::{Identity, SnapshotName, new_point_id};
 use super::packing::{Passphrase, Seal};
 use super::point::{Catalog, FORMAT, OwnValues, PartWriter, Point};
 use super::repository::{Place, Repository};
-use super::{PointInfo, SourceKind, buckets, files, source};
+use super::{buckets, files, source};
 use crate::diff::write_changes;
+use crate::error::backup::{BackupError, Damage, Loss};
 use crate::error::{About, TransferError};
 use crate::job::{self, Job, unblocked};
 use crate::monitor::{Monitor, Notice, Stage};
 use crate::properties::has_policy;
+use crate::saved::{PointInfo, SourceKind};
 
 /// The replicas of a new volume, unless its policy or the configuration names their number.
 const REPLICAS_USUAL: u32 = 2;

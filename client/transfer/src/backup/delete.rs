@@ -4,13 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use super::error::RepositoryError;
 use super::point::{Catalog, Point, delete_versions};
 use super::repository::{Place, Repository};
-use super::{PointInfo, now_unix_ms, source};
+use super::{now_unix_ms, source};
 use crate::error::TransferError;
+use crate::error::backup::RepositoryError;
 use crate::job::unblocked;
 use crate::monitor::Monitor;
+use crate::saved::PointInfo;
 
 #[derive(Clone)]
 pub struct DeleteOptions {

@@ -14,8 +14,8 @@ pub use restore::restore;
 pub use save::save;
 
 use super::chunks::{Chunk, MARK, TreeEntry};
-use super::error::BackupError;
 use crate::error::TransferError;
+use crate::error::backup::BackupError;
 
 /// Refuses a file system whose restore has not ended.
 async fn check_complete(files: &FileSystem, name: &str) -> Result<(), TransferError> {

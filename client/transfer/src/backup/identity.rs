@@ -10,10 +10,11 @@ use time::UtcDateTime;
 use xsan_common::host::random;
 use xsan_protocol::proto::Volume;
 
-use super::error::RepositoryError;
-use super::point::{Catalog, has_points, sha256};
+use super::packing::sha256;
+use super::point::{Catalog, has_points, is_hex, is_point_id};
 use super::repository::Repository;
 use crate::error::TransferError;
+use crate::error::backup::RepositoryError;
 use crate::monitor::Monitor;
 
 /// The folder of a volume never begins with a dot.
@@ -21,9 +22,6 @@ const FOLDER: &str = ".xsan";
 const TEXT: &[u8] = b"The name of this file identifies a repository of xsan-cli backup.\n";
 const PLACE_DIGITS: usize = 6;
 const ID_DIGITS: usize = 12;
-/// The date, the time and a random number.
-const POINT_DIGITS: [usize; 3] = [8, 6, 4];
-
 /// The parts of the name of a snapshot that a backup has taken.
 pub struct SnapshotName<'a> {
     pub volume: &'a str,
@@ -33,22 +31,12 @@ pub struct SnapshotName<'a> {
     pub point: &'a str,
 }
 
-fn is_hex(text: &str, digits: usize) -> bool {
-    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 /// Returns an id such as `20261121-043000-7c1e`.
 pub fn new_point_id() -> String {
     let now = UtcDateTime::now();
     let (year, month, day) = (now.year(), u8::from(now.month()), now.day());
     let (hour, minute, second) = now.as_hms();
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{:04x}", random::number() as u16)
-}
-
-/// Whether a text has the form of the id of a point.
-pub fn is_point_id(text: &str) -> bool {
-    text.split('-').count() == POINT_DIGITS.len()
-        && text.split('-').zip(POINT_DIGITS).all(|(part, digits)| is_hex(part, digits))
 }
 
 impl<'a> SnapshotName<'a> {

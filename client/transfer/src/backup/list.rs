@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use xsan_protocol::error::Code;
 
-use super::error::{Damage, RepositoryError};
+use super::chunks::read_tree;
 use super::point::{Catalog, Point, added_since, exists};
 use super::repository::{Place, Repository};
-use super::{PointInfo, now_unix_ms, source};
+use super::{buckets, files, now_unix_ms, source};
 use crate::error::TransferError;
+use crate::error::backup::{Damage, RepositoryError};
 use crate::job::unblocked;
 use crate::monitor::Monitor;
+use crate::saved::{PointInfo, SourceKind};
 
 /// Parts without a point count as a running backup for this long.
 const RUNNING_MS_MAX: u64 = 24 * 3600 * 1000;
@@ -73,7 +75,7 @@ fn read(
     let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));
     let (mut broken, mut deleted) = (BTreeSet::new(), BTreeSet::new());
     for point in catalog.points.iter().filter(|_| reads_all) {
-        match point.verify(&repository) {
+        match verify_point(point, &repository) {
             // `--keep` of another command has deleted it meanwhile.
             Err(_) if !exists(&repository, &point.volume, &point.id)? => {
                 deleted.insert((&point.volume, &point.id));
@@ -157,5 +159,22 @@ pub fn note_unfinished(monitor: &Monitor, catalog: &Catalog, volume: &str) {
         monitor.note(format_args!(
             "the newer {volume}@{id} is no point; its backup is running or has failed, or its last file is lost"
         ));
+    }
+}
+
+/// Reads all files of a point, and checks them. Without its passphrase, it checks only their checksums.
+fn verify_point(point: &Point, repository: &Repository) -> Result<(), TransferError> {
+    if point.key(repository).is_err() {
+        return (0..point.parts.len()).try_for_each(|index| point.stored_part(repository, index).map(drop));
+    }
+    match point.tree_part {
+        Some(first) => {
+            (0..first).try_for_each(|index| point.part(repository, index).map(drop))?;
+            match SourceKind::of(&point.volume) {
+                SourceKind::Bucket => read_tree::<buckets::Entry>(repository, point, drop),
+                _ => read_tree::<files::Entry>(repository, point, drop),
+            }
+        }
+        None => point.changes(repository).try_for_each(|change| change.map(drop)),
     }
 }

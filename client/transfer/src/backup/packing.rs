@@ -15,11 +15,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use hex_simd::AsciiCase;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
 use ring::pbkdf2;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
-
-use super::point::sha256;
 
 const ZSTD_LEVEL: i32 = 1;
 /// The number that OWASP recommends.
@@ -102,6 +101,10 @@ pub fn unpack(mut packed: Vec<u8>, name: &str, key: Option<&LessSafeKey>, length
         }
     };
     zstd::bulk::decompress(frame, length).ok().filter(|plain| plain.len() == length)
+}
+
+pub fn sha256(bytes: &[u8]) -> String {
+    hex_simd::encode_to_string(digest(&SHA256, bytes), AsciiCase::Lower)
 }
 
 #[cfg(test)]

@@ -19,19 +19,18 @@ mod catalog;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use hex_simd::AsciiCase;
 use ring::aead::LessSafeKey;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use xsan_client::{Change, ChangesError, ChangesReader};
+use xsan_protocol::error::Code;
 
-use super::chunks::read_tree;
-use super::error::{Damage, RepositoryError};
-use super::identity::is_point_id;
-use super::packing::{Seal, pack, unpack};
-use super::repository::{FILE_BYTES_MAX, Repository};
-use super::{SourceKind, buckets, files};
+use super::packing::{Seal, pack, sha256, unpack};
+use super::repository::Repository;
+use super::stored::FILE_BYTES_MAX;
 use crate::error::TransferError;
+use crate::error::backup::{Damage, RepositoryError};
+use crate::monitor::Monitor;
+use crate::saved::{PointInfo, SourceKind};
 pub use catalog::Catalog;
 
 /// Its parts are packed. Release 0.3.0 refuses it, and wrote format 1, whose parts are plain.
@@ -96,10 +95,6 @@ pub struct Part {
     /// Its length before `packing`. `None`: it is not packed.
     #[serde(default)]
     plain_bytes: Option<u32>,
-}
-
-pub fn sha256(bytes: &[u8]) -> String {
-    hex_simd::encode_to_string(digest(&SHA256, bytes), AsciiCase::Lower)
 }
 
 fn folder(volume: &str) -> String {
@@ -239,7 +234,7 @@ impl Point {
         plain.ok_or_else(|| repository.damaged(Damage::File { file: name }))
     }
 
-    fn stored_part(&self, repository: &Repository, index: usize) -> Result<Vec<u8>, TransferError> {
+    pub fn stored_part(&self, repository: &Repository, index: usize) -> Result<Vec<u8>, TransferError> {
         let name = self.part_file(index);
         match repository.get(&name)? {
             Some(content) if self.parts.get(index).is_some_and(|part| sha256(&content) == part.sha256) => {
@@ -258,23 +253,6 @@ impl Point {
         let plain_bytes = Some(u32::try_from(content.len()).expect("a part is short"));
         self.parts.push(Part { bytes: packed.len() as u64, sha256: sha256(&packed), plain_bytes });
         Ok(())
-    }
-
-    /// Reads all its files, and checks them. Without its passphrase, it checks only their checksums.
-    pub fn verify(&self, repository: &Repository) -> Result<(), TransferError> {
-        if self.key(repository).is_err() {
-            return (0..self.parts.len()).try_for_each(|index| self.stored_part(repository, index).map(drop));
-        }
-        match self.tree_part {
-            Some(first) => {
-                (0..first).try_for_each(|index| self.part(repository, index).map(drop))?;
-                match SourceKind::of(&self.volume) {
-                    SourceKind::Bucket => read_tree::<buckets::Entry>(repository, self, drop),
-                    _ => read_tree::<files::Entry>(repository, self, drop),
-                }
-            }
-            None => self.changes(repository).try_for_each(|change| change.map(drop)),
-        }
     }
 
     /// Reads the changes. They end with the first error.
@@ -380,3 +358,49 @@ impl Write for PartWriter {
 
 #[cfg(test)]
 pub mod tests;
+
+impl PointInfo {
+    pub(super) fn of(point: &Point) -> Self {
+        Self {
+            volume: point.volume.clone(),
+            kind: SourceKind::of(&point.volume),
+            id: point.id.clone(),
+            base: point.base.clone(),
+            created_unix_ms: point.created_unix_ms,
+            size_bytes: point.size_bytes,
+            stored_bytes: point.stored_bytes(),
+            is_encrypted: point.seal.is_some(),
+            cluster: point.cluster.clone(),
+            volume_created_unix_ms: point.volume_created_unix_ms,
+            before_losses: point.before_losses.clone(),
+        }
+    }
+}
+
+/// The date, the time and a random number.
+const POINT_DIGITS: [usize; 3] = [8, 6, 4];
+
+pub fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether a text has the form of the id of a point.
+pub fn is_point_id(text: &str) -> bool {
+    text.split('-').count() == POINT_DIGITS.len()
+        && text.split('-').zip(POINT_DIGITS).all(|(part, digits)| is_hex(part, digits))
+}
+
+/// Keeps later backups from building on a point whose read has found damage.
+pub fn marking<T>(
+    monitor: &Monitor,
+    repository: &Repository,
+    point: &Point,
+    read: Result<T, TransferError>,
+) -> Result<T, TransferError> {
+    if read.as_ref().is_err_and(|cause| cause.code() == Code::BackupDamaged)
+        && let Err(cause) = point.mark_broken(repository)
+    {
+        monitor.warn(format_args!("the next backup may build on the damaged point: {cause}"));
+    }
+    read
+}

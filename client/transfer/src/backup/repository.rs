@@ -10,17 +10,12 @@ use std::sync::Arc;
 
 use xsan_trust::write_private;
 
-use super::error::{BackupError, Damage, RepositoryError};
 use super::packing::Passphrase;
 use super::s3::{Bucket, S3Settings};
+use super::stored::{FILE_BYTES_MAX, Listed};
 use crate::error::TransferError;
+use crate::error::backup::{BackupError, Damage, RepositoryError};
 use crate::monitor::Monitor;
-
-/// A file is read into memory. One that is longer is cut, and so fails its check.
-pub const FILE_BYTES_MAX: u64 = 1 << 30;
-
-/// The name of a file, and its size if that is known.
-pub type Listed = (String, Option<u64>);
 
 /// Where a repository is.
 #[derive(Clone)]

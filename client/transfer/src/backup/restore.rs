@@ -7,14 +7,15 @@ use xsan_client::{Change, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{CreateBucketRequest, Durability, TaskKind};
 
-use super::error::{BackupError, Damage, RepositoryError};
-use super::point::{Catalog, OwnValues, Point, exists};
+use super::point::{Catalog, OwnValues, Point, exists, marking};
 use super::repository::{Place, Repository};
-use super::{PointInfo, SourceKind, buckets, files, now_unix_ms, source};
+use super::{buckets, files, now_unix_ms, source};
 use crate::error::TransferError;
+use crate::error::backup::{BackupError, Damage, RepositoryError};
 use crate::job::{self, Job, unblocked};
 use crate::monitor::{Meter, Monitor, Stage};
 use crate::properties::{VolumeProperties, has_policy};
+use crate::saved::{PointInfo, SourceKind};
 use crate::writer::Writer;
 
 const CHANGES_QUEUED: usize = 8;
@@ -191,21 +192,6 @@ async fn fill(
     }
     disk.close().await;
     Ok(())
-}
-
-/// Keeps later backups from building on a point whose read has found damage.
-pub fn marking<T>(
-    monitor: &Monitor,
-    repository: &Repository,
-    point: &Point,
-    read: Result<T, TransferError>,
-) -> Result<T, TransferError> {
-    if read.as_ref().is_err_and(|cause| cause.code() == Code::BackupDamaged)
-        && let Err(cause) = point.mark_broken(repository)
-    {
-        monitor.warn(format_args!("the next backup may build on the damaged point: {cause}"));
-    }
-    read
 }
 
 /// Writes the file that keeps other backups from deleting a point, and returns its name.

@@ -18,7 +18,7 @@ use ureq::http::{HeaderMap, Response};
 use ureq::{Agent, Body};
 use xsan_protocol::backoff::Backoff;
 
-use super::repository::{FILE_BYTES_MAX, Listed};
+use super::stored::{FILE_BYTES_MAX, Listed};
 use crate::http::HttpSettings;
 use crate::monitor::Monitor;
 use objects::Listing;

@@ -13,46 +13,8 @@ use super::repository::Repository;
 use crate::error::{About, TransferError};
 use crate::exact::is_upgraded;
 use crate::monitor::Monitor;
-
-/// Returns `home` for `home:`. The file of a pool may also end with a colon.
-pub fn file_system(source: &str) -> Option<&str> {
-    source.strip_suffix(':').filter(|name| !name.contains('/'))
-}
-
-/// Returns `photos` for `photos/`.
-pub fn bucket(source: &str) -> Option<&str> {
-    source.strip_suffix('/').filter(|name| !name.contains(['/', ':']))
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SourceKind {
-    Volume,
-    FileSystem,
-    Bucket,
-}
-
-impl SourceKind {
-    pub(super) fn of(source: &str) -> Self {
-        match (file_system(source), bucket(source)) {
-            (Some(_), _) => Self::FileSystem,
-            (_, Some(_)) => Self::Bucket,
-            _ => Self::Volume,
-        }
-    }
-
-    pub const fn noun(self) -> &'static str {
-        match self {
-            Self::Volume => "volume",
-            Self::FileSystem => "file system",
-            Self::Bucket => "bucket",
-        }
-    }
-}
-
-/// Names a source in a sentence.
-pub fn describe(source: &str) -> String {
-    format!("{} {}", SourceKind::of(source).noun(), file_system(source).or(bucket(source)).unwrap_or(source))
-}
+use crate::saved::SourceKind;
+pub use crate::saved::{bucket, describe, file_system};
 
 /// Returns the bucket and the mark for `BUCKET/@MARK`.
 pub fn bucket_mark(snapshot: &str) -> Option<(&str, &str)> {

@@ -12,7 +12,7 @@ use xsan_client::{Change, ChangesError, ChangesHead, ChangesReader};
 use super::of_file;
 use crate::compressed::{Compression, Input};
 use crate::error::TransferError;
-use crate::image::ImageError;
+use crate::error::image::ImageError;
 use crate::location::Location;
 
 const PARTS_QUEUED: usize = 4;

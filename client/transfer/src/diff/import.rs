@@ -11,7 +11,7 @@ use xsan_protocol::units::PAGE_SIZE;
 
 use super::chain::Chain;
 use super::snapshot_named;
-use crate::error::{About, TransferError};
+use crate::error::{About, Difference, TransferError};
 use crate::job::{self, Job};
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor, Stage};
@@ -23,25 +23,6 @@ pub struct ImportOptions {
     pub volume: String,
     /// Accept an older snapshot that no import has made. If its content differs, the copy is wrong.
     pub trust_base: bool,
-}
-
-/// Why a volume cannot take the changes of a file. The text completes "the volume".
-#[derive(Debug, thiserror::Error)]
-pub enum Difference {
-    #[error("has a snapshot {name} already, with the content of {origin}: this file was imported already")]
-    Imported { name: String, origin: String },
-    #[error("has a snapshot {name} already")]
-    SnapshotExists { name: String },
-    #[error("is open at {}", nodes.join(", "))]
-    Open { nodes: Vec<String> },
-    #[error("lacks the snapshot {base}, which the changes build on")]
-    BaseMissing { base: String },
-    #[error("was shrunk since its snapshot {base}, and lacks data that the changes build on")]
-    Shrunk { base: String },
-    #[error("has changed since its snapshot {base}")]
-    Changed { base: String },
-    #[error("has data; a complete backup needs an empty volume")]
-    NotEmpty,
 }
 
 /// The outcome for one file of the input.

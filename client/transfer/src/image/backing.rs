@@ -10,9 +10,9 @@ use xsan_client::{ClientError, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 
 use super::content;
-use super::error::ImageError;
 use super::qemu::{Image, Info};
 use super::server::Server;
+use crate::error::image::ImageError;
 use crate::error::{About, TransferError};
 
 /// `path`: the other file that the header of the snapshot `name` names.

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 
-use super::error::ImageError;
+use crate::error::image::ImageError;
 
 const SECTOR: u64 = 512;
 /// Longest table that qemu-img accepts.

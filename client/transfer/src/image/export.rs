@@ -15,12 +15,12 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::TaskKind;
 
 use super::backing::{self, Chain};
-use super::error::ImageError;
 use super::qemu::Image;
 use super::scratch::{self, Scratch};
 use super::server::Server;
 use super::{ImageFormat, check_closed, content, is_pool_file};
 use crate::error::TransferError;
+use crate::error::image::ImageError;
 use crate::job::{self, Job, unblocked};
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor, Stage};

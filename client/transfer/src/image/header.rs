@@ -2,7 +2,7 @@
 //!
 //! `format` is always the name in qemu-img.
 
-use super::error::ImageError;
+use crate::error::image::ImageError;
 
 /// Refuses images whose data qemu-img cannot read.
 pub fn check(format: &str, head: &[u8], image: &str) -> Result<(), ImageError> {

@@ -6,70 +6,30 @@
 //! - An existing volume changes only after the whole image was read and checked.
 //! - A snapshot keeps its old data until the new data is on stable media, unless the user declines that.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use xsan_client::{Change, ClientError, ControlClient, VolumeError, booted_node, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BeginTaskRequest, TaskKind, Volume};
 use xsan_protocol::units::SECTOR_SIZE;
 
-use super::error::ImageError;
+use super::options::ImportOptions;
 use super::qemu::{Image, Info};
-use super::scratch::{self, Scratch};
+use super::scratch::Scratch;
 use super::source::{self, Source};
 use super::unpack::{Piece, Pieces};
 use super::{ImageFormat, check_closed, content, is_pool_file, server};
+use crate::error::image::ImageError;
 use crate::error::{About, Left, TransferError};
-use crate::http::HttpSettings;
 use crate::job::{self, Job};
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor, Stage};
-use crate::properties::VolumeProperties;
 use crate::writer::{REWRITES_MAX, Writer, erase, has_data, is_incomplete, when_closed};
 
 /// Data of a stream that is written between two enlargements of its volume.
 const BATCH_BYTES: usize = 64 << 20;
 /// The start of the name of the snapshot with the data that an import replaces.
 const BEFORE: &str = "@before-";
-
-#[derive(Clone)]
-pub struct ImportOptions {
-    /// That of the volume.
-    pub name: String,
-    /// The name of the disk in an archive that has several.
-    pub member: Option<String>,
-    /// `None`: the content decides. Name it for raw images from others, whose content can look like any format.
-    pub format: Option<ImageFormat>,
-    /// Accept images that take data from other files. An image from others could name any file of this host.
-    pub allow_external_files: bool,
-    /// Replace the data of a volume.
-    pub overwrite: bool,
-    /// With `overwrite`: keep no snapshot of the old data. A failure then leaves neither the old data nor the new.
-    pub erase_first: bool,
-    /// An existing volume is refused if any is given.
-    pub properties: VolumeProperties,
-    /// Holds an image that arrives as a stream, unless it is a raw disk for a new volume.
-    pub temporary_directory: PathBuf,
-    /// For the check of an image's server. qemu-img fetches the data with its own settings.
-    pub http: HttpSettings,
-}
-
-impl ImportOptions {
-    /// Imports into a new or an empty volume.
-    pub fn new(name: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            member: None,
-            format: None,
-            allow_external_files: false,
-            overwrite: false,
-            erase_first: false,
-            properties: VolumeProperties::default(),
-            temporary_directory: scratch::DIRECTORY.into(),
-            http: HttpSettings::default(),
-        }
-    }
-}
 
 #[derive(Clone, Debug)]
 pub struct Imported {

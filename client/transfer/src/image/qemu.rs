@@ -20,9 +20,9 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use xsan_common::process::child;
 
-use super::error::ImageError;
 use super::scratch::Scratch;
 use super::server::Server;
+use crate::error::image::ImageError;
 use crate::monitor::Meter;
 
 /// Seconds that qemu-img tries to reach a node again, for example while the node restarts.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use super::error::ImageError;
+use crate::error::image::ImageError;
 
 /// The default. `/tmp` is often in memory, and too small for disks.
 pub const DIRECTORY: &str = "/var/tmp";

@@ -2,10 +2,12 @@
 //!
 //! A raw disk has no signature, so it is what remains. Signatures have at least 3 bytes and a fixed place.
 
-use super::ImageFormat;
-use super::content;
-use super::error::ImageError;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::{ImageFormat, content};
 use crate::compressed::Compression;
+use crate::error::image::ImageError;
 
 /// Bytes that [`kind`] needs, unless the file is shorter.
 pub const HEAD_BYTES: usize = 64 << 10;
@@ -228,6 +230,36 @@ pub fn is_disk(name: &str, head: &[u8]) -> bool {
         name == "-" || promised(name).is_some() || has_ending(name, &[".img", ".raw", "-flat.vmdk"]);
     let has_boot_sector = head.get(SECTOR - 2..SECTOR).is_some_and(|end| end == b"\x55\xaa");
     !is_attributes && (is_named || has_boot_sector || matches!(kind(head), Kind::Image(_)))
+}
+
+/// The result of the search for a disk.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// As qemu-img names it.
+    pub format: &'static str,
+    /// The layers of compression and archives, from the outside.
+    pub packing: Vec<&'static str>,
+    pub member: Option<String>,
+    /// The user has called it raw, but it begins like a compressed file or an archive.
+    pub looks_packed: bool,
+    /// Set at the end of a raw stream, if the footer of a fixed VHD was left out there.
+    pub had_vhd_footer: Arc<AtomicBool>,
+}
+
+impl Found {
+    pub fn new(
+        format: &'static str,
+        head: &[u8],
+        packing: Vec<&'static str>,
+        member: Option<String>,
+    ) -> Self {
+        let looks_packed = matches!(kind(head), Kind::Compressed(_) | Kind::Tar | Kind::Zip);
+        Self { format, packing, member, looks_packed, had_vhd_footer: Arc::default() }
+    }
+
+    pub fn format_name(&self) -> &'static str {
+        if self.format == "vpc" || self.had_vhd_footer.load(Ordering::Relaxed) { "vhd" } else { self.format }
+    }
 }
 
 #[cfg(test)]

@@ -8,48 +8,16 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, FileTypeExt};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::error::ImageError;
-use super::import::ImportOptions;
+use super::options::ImportOptions;
 use super::qemu::{Image, Info, is_url};
 use super::scratch::Scratch;
-use super::sniff::{self, HEAD_BYTES, Kind};
+use super::sniff::{self, Found, HEAD_BYTES};
 use super::unpack::{self, Piece, Pieces, Request};
 use super::{ends, header, tail, url};
+use crate::error::image::ImageError;
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor};
-
-/// The result of the search for a disk.
-#[derive(Clone, Debug)]
-pub struct Found {
-    /// As qemu-img names it.
-    pub format: &'static str,
-    /// The layers of compression and archives, from the outside.
-    pub packing: Vec<&'static str>,
-    pub member: Option<String>,
-    /// The user has called it raw, but it begins like a compressed file or an archive.
-    looks_packed: bool,
-    /// Set at the end of a raw stream, if the footer of a fixed VHD was left out there.
-    pub had_vhd_footer: Arc<AtomicBool>,
-}
-
-impl Found {
-    pub fn new(
-        format: &'static str,
-        head: &[u8],
-        packing: Vec<&'static str>,
-        member: Option<String>,
-    ) -> Self {
-        let looks_packed = matches!(sniff::kind(head), Kind::Compressed(_) | Kind::Tar | Kind::Zip);
-        Self { format, packing, member, looks_packed, had_vhd_footer: Arc::default() }
-    }
-
-    pub fn format_name(&self) -> &'static str {
-        if self.format == "vpc" || self.had_vhd_footer.load(Ordering::Relaxed) { "vhd" } else { self.format }
-    }
-}
 
 pub enum Source {
     /// qemu-img can read it. It is whole, and names only files that the user allows.

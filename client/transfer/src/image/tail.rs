@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 
-use super::error::ImageError;
+use crate::error::image::ImageError;
 
 pub const VHD_FOOTER_BYTES: usize = 512;
 const ZIP_END_BYTES: usize = 22;

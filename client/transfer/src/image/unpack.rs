@@ -14,13 +14,12 @@ use tokio::sync::mpsc;
 use zip::result::ZipError;
 
 use super::ImageFormat;
-use super::error::{ImageError, ZIP_PASSWORD};
 use super::scratch::Scratch;
-use super::sniff::{self, HEAD_BYTES, Kind};
-use super::source::Found;
+use super::sniff::{self, Found, HEAD_BYTES, Kind};
 use super::sparse::Expanded;
 use super::tail::{self, TAIL_BYTES, VHD_FOOTER_BYTES};
 use crate::compressed::{Input, peek};
+use crate::error::image::{ImageError, ZIP_PASSWORD};
 
 const PIECE_BYTES: usize = 1 << 20;
 /// Zeroes are left out in units of this size, in which volumes allocate.

@@ -2,8 +2,8 @@
 
 use ureq::http::Uri;
 
-use super::error::ImageError;
 use super::qemu::Image;
+use crate::error::image::ImageError;
 use crate::http::HttpSettings;
 use crate::job::unblocked;
 use crate::monitor::Monitor;

@@ -15,10 +15,10 @@ use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredVa
 
 use super::{Entry, find_mark, has, values_of};
 use crate::backup::chunks::{Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
-use crate::backup::error::{BackupError, Damage};
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
 use crate::backup::source;
+use crate::error::backup::{BackupError, Damage};
 use crate::error::{About, TransferError};
 use crate::monitor::{Monitor, Stage};
 

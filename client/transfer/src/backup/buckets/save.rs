@@ -11,8 +11,8 @@ use xsan_protocol::proto::{SavedBucket, SavedValue};
 
 use super::{Entry, find_mark, oldest_first, values_of};
 use crate::backup::chunks::{CHUNK_BYTES, Cutter, SMALL_IN_FLIGHT, Target, Writer};
-use crate::backup::error::BackupError;
 use crate::backup::point::Point;
+use crate::error::backup::BackupError;
 use crate::error::{About, TransferError};
 
 /// Lists of one key whose values vanish before they are opened.

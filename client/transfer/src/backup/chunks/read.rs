@@ -13,11 +13,10 @@ use xsan_client::{ObjectError, Piece, Pieces};
 use xsan_protocol::error::Code;
 
 use super::{Chunk, TreeEntry, read_tree};
-use crate::backup::error::Damage;
-use crate::backup::point::Point;
+use crate::backup::point::{Point, marking};
 use crate::backup::repository::Repository;
-use crate::backup::restore::marking;
 use crate::error::TransferError;
+use crate::error::backup::Damage;
 use crate::job::unblocked;
 use crate::monitor::Monitor;
 

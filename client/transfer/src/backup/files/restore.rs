@@ -13,9 +13,9 @@ use xsan_protocol::proto::NewFile;
 
 use super::{Entry, check_complete};
 use crate::backup::chunks::{Chunk, Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
-use crate::backup::error::BackupError;
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
+use crate::error::backup::BackupError;
 use crate::error::{About, TransferError};
 use crate::exact::{is_upgraded, kept_attributes};
 use crate::monitor::{Monitor, Stage};

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ENDING, Part, Point, READING_ENDING, folder, id_of, is_point, stem};
-use crate::backup::repository::{Listed, Repository};
+use crate::backup::repository::Repository;
+use crate::backup::stored::Listed;
 use crate::error::TransferError;
 
 /// A restore that has not ended after this time was killed.

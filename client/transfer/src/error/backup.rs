@@ -5,7 +5,7 @@ use std::io;
 use xsan_client::ChangesError;
 use xsan_protocol::error::Code;
 
-use super::source::{SourceKind, describe};
+use crate::saved::{SourceKind, describe};
 
 /// The cluster or the options do not allow a backup or a restore.
 #[derive(Debug, thiserror::Error)]
