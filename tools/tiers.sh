@@ -16,7 +16,7 @@ SEEDS='(package(=xsan-sim) | package(=xsan-objects-sim) | package(=xsan-fuzz) | 
 UNIT="not ($NODES | $SEEDS)"
 # docs/testing/README.md says which of these show each rule of docs/durability.md.
 FIRST_AS_USER=$(with_nodes basics::{data_written,sectors,a_clean_stop} corruption:: faults::{all_nodes,histories} \
-    buckets::commands objects::no_change moves::a_volume_with start::an_outdated_store releases::)
+    buckets::commands objects::no_change moves::a_volume_with start::an_outdated_store releases::data)
 FIRST_AS_ROOT=$(with_nodes durability:: power:: file_commands:: files::no_change network::all_nodes_killed)
 FIRST="($FIRST_AS_USER | $FIRST_AS_ROOT)"
 

@@ -1,5 +1,8 @@
 //! Opens data directories that earlier releases wrote, before and after the upgrade is finished.
 
+#[path = "releases/clusters.rs"]
+mod clusters;
+
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::released;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};

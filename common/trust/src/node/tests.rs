@@ -1,8 +1,8 @@
 use rustls::{ClientConnection, Connection, ServerConnection};
-use xsan_formats::proto::{Authority, Stage, User, UserCertificate};
+use xsan_formats::proto::{Authority, Stage};
 
 use super::*;
-use crate::{Credentials, Dialer, Proof};
+use crate::Proof;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -21,26 +21,16 @@ fn found(data_dir: &Path) -> (Trust, Key, Authority) {
     (trust, key, authority)
 }
 
-fn user(signer: &Key, authority: &Authority) -> (Key, Credentials) {
+fn user(signer: &Key, authority: &Authority) -> (Key, Arc<ClientConfig>) {
     let key = Key::generate();
-    let reply = UserCertificate {
-        user: Some(User::default()),
-        certificate: certificates::user("alice", &key.public(), signer, SystemTime::now()),
-        authority: authority.certificate.clone(),
-        ..UserCertificate::default()
-    };
-    let text = Credentials::new(key.clone(), reply).expect("they belong together").to_text();
-    (
-        key,
-        Credentials::parse(format!("\u{feff}{}", text.replace('\n', "\r\n")).as_bytes())
-            .expect("its own text"),
-    )
+    let certificate = certificates::user("alice", &key.public(), signer, SystemTime::now());
+    let config = tls::client(key.certified(vec![certificate]), &authority.certificate);
+    (key, config.expect("the authority is valid"))
 }
 
 /// Returns the proof that the server has got.
-fn handshake(server: Arc<ServerConfig>, user: &Credentials) -> Result<Proof, rustls::Error> {
-    let Dialer::Tls(config) = user.dialer() else { unreachable!("users have TLS") };
-    let mut client = Connection::from(ClientConnection::new(config, tls::node_name())?);
+fn handshake(server: Arc<ServerConfig>, user: &Arc<ClientConfig>) -> Result<Proof, rustls::Error> {
+    let mut client = Connection::from(ClientConnection::new(Arc::clone(user), tls::node_name())?);
     let mut server = Connection::from(ServerConnection::new(server)?);
     let pass = |from: &mut Connection, to: &mut Connection| {
         let mut bytes = Vec::new();
@@ -59,7 +49,7 @@ fn handshake(server: Arc<ServerConfig>, user: &Credentials) -> Result<Proof, rus
     Ok(tls::proof_of(&server))
 }
 
-fn connect(trust: &Trust, user: &Credentials) -> Result<Proof, rustls::Error> {
+fn connect(trust: &Trust, user: &Arc<ClientConfig>) -> Result<Proof, rustls::Error> {
     handshake(trust.view().server(&[tls::GRPC]).expect("the node has a key"), user)
 }
 
