@@ -1,4 +1,4 @@
-//! Commands of the cluster state as bytes and as text. `raft.proto` declares them.
+//! Commands of the cluster state as bytes and as text. `state.proto` declares them.
 //!
 //! Used by the control plane for Raft's log and messages.
 //! Decoding checks no field: the handler of each command does that.

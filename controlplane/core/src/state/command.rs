@@ -1,6 +1,6 @@
 //! Commands that change the cluster state, and their replies.
 //!
-//! A command is a message of `raft.proto`. Its handler is the method of `ClusterState` with the name of its field.
+//! A command is a message of `state.proto`. Its handler is the method of `ClusterState` with the name of its field.
 //! Created by `api`, `membership`, `link`, `guests` and `leader`; carried by `raft`; applied by `state`.
 //!
 //! A few messages also have a typed form here, for code that computes with their values.

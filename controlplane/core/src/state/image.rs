@@ -1,7 +1,7 @@
 //! The cluster state as records: one per object for sled, all together for snapshots.
 //!
 //! Used by `raft::state_machine`.
-//! A key is one letter and the id of the object, big-endian. A record is a message of `raft.proto`.
+//! A key is one letter and the id of the object, big-endian. A record is a message of `state.proto`.
 //!
 //! Invariants
 //! - `ClusterState::load` rebuilds a state from all its records.

@@ -356,7 +356,7 @@ impl ClusterState {
         }
     }
 
-    /// Calls the handler of a command: the method with the name of its field in `raft.proto`.
+    /// Calls the handler of a command: the method with the name of its field in `state.proto`.
     fn execute(&mut self, command: &Command, touched: &mut Touched) -> Result<Reply, StateError> {
         xsan_formats::dispatch_command!(self, command, touched)
     }
