@@ -8,6 +8,14 @@ with_nodes() {
     echo "(binary(=process) & test(/^($*)/))"
 }
 
+# Fails if a prefix of this file begins no test of a list. Otherwise a renamed test would change its tier unnoticed.
+check_prefixes() {
+    local prefix
+    while read -r prefix; do
+        grep -qE " $prefix" "$1" || fail "tools/tiers.sh names $prefix, but no test begins like that"
+    done < <(grep -oP '/\^\(\K[^)]*' <<<"$SECOND" | tr '|' '\n')
+}
+
 NODES='(binary(=process) | binary(=harness))'
 
 # The first tier. Pinned seeds compute for long, and use no clock.
@@ -15,7 +23,7 @@ SEEDS='(package(=xsan-sim) | package(=xsan-objects-sim) | package(=xsan-fuzz) | 
     test(/^(store::tests::(relog|crash|random)|replication::tests::cluster)::/))'
 UNIT="not ($NODES | $SEEDS)"
 # docs/testing/README.md says which of these show each rule of docs/durability.md.
-FIRST_AS_USER=$(with_nodes basics::{data_written,sectors,a_clean_stop} corruption:: faults::{all_nodes,histories} \
+FIRST_AS_USER=$(with_nodes basics::{data_written,sectors,a_clean_stop} corruption:: faults::{timed::all_nodes,histories} \
     buckets::commands objects::no_change moves::a_volume_with start::an_outdated_store releases::data)
 FIRST_AS_ROOT=$(with_nodes durability:: power:: file_commands:: files::no_change network::all_nodes_killed)
 FIRST="($FIRST_AS_USER | $FIRST_AS_ROOT)"

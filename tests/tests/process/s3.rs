@@ -1,6 +1,6 @@
 //! S3 through real clients: boto3 and hand-made requests in the Python of `s3/`, and programs here and in `s3/programs.rs`.
 //!
-//! `tools/setup tests` installs them. They get no variable, proxy or configuration file of the host.
+//! `tools/setup clients` installs them. They get no variable, proxy or configuration file of the host.
 
 #[path = "s3/programs.rs"]
 mod programs;
@@ -60,7 +60,7 @@ impl<'a> Servers<'a> {
     fn python(&self, class: &str) -> Command {
         let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
         let python = tests.join("../target/s3-clients/bin/python");
-        assert!(python.exists(), "boto3 is missing; run tools/setup tests");
+        assert!(python.exists(), "boto3 is missing; run tools/setup clients");
         let mut command = self.client(python);
         command.current_dir(tests.join("tests/process/s3")).args(["-B", "-m", "unittest", "-v", class]);
         command.env("ENDPOINTS", self.endpoints.join(" "));

@@ -39,7 +39,7 @@ impl Browser {
         let log = directory.join("chromedriver.log");
         let mut command = Command::new("chromedriver");
         command.arg("--port=0").env("HOME", directory).stdin(Stdio::null()).stdout(File::create(&log)?);
-        let driver = Running::start(&mut command).context("tools/setup tests installs it")?;
+        let driver = Running::start(&mut command).context("tools/setup clients installs it")?;
         let port: u16 = until("chromedriver to listen", DEADLINE, || {
             let text = fs::read_to_string(&log)?;
             let port = text

@@ -1,4 +1,4 @@
-//! Debian's Prometheus, which `tools/setup tests` unpacks.
+//! Debian's Prometheus, which `tools/setup clients` unpacks.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ impl Prometheus {
         command.env_clear().current_dir(directory).stdin(Stdio::null()).stderr(File::create(&log)?);
         command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=prometheus"]);
         let running = Running::start(command.arg(format!("--web.listen-address={address}")));
-        let server = Self { address, _running: running.context("tools/setup tests unpacks it")? };
+        let server = Self { address, _running: running.context("tools/setup clients unpacks it")? };
         until("Prometheus to start", SETTLE_DEADLINE, || {
             Ok(if server.query("up").is_ok() {
                 Look::Done(())

@@ -168,7 +168,7 @@ fn s3cmd_s3fs_and_mc_work_with_their_defaults() {
     s3cmd(&servers, directory);
     match Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/minio-client/bin/mc") {
         program if program.exists() => mc(&servers, directory, &program),
-        _ => println!("SKIPPED: Debian has no mc; with micromamba, tools/setup tests installs it"),
+        _ => println!("SKIPPED: Debian has no mc; with micromamba, tools/setup clients installs it"),
     }
     s3fs(&servers, directory);
 }
