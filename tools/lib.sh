@@ -87,7 +87,7 @@ prefer_whole_builds() {
 build_for_tests() {
     "$root/tools/setup"
     prefer_whole_builds
-    echo "building XSAN (the first time takes up to a quarter of an hour on two cores)"
+    echo "building XSAN (the first time takes a quarter of an hour on two slow cores)"
     (cd "$root" && cargo build "${WORKSPACE[@]}" --example=errors "${@/#/--bin=}")
 }
 
