@@ -22,14 +22,15 @@ use xsan_trust::sha256;
 /// The addresses are in Raft's log, so each cluster runs in a network namespace.
 const ADDRESSES: &str = "127.0.44.1,127.0.44.2,127.0.44.3";
 
-fn command(name: &str, directory: &Path) -> Command {
+/// A program on the host of the node with this data directory.
+fn command(name: &str, data_dir: &Path) -> Command {
     let mut command = Command::new(program(name));
-    command.env("XSAN_RUN_DIR", directory.join("run")).env("XSAN_ADDRESS", ADDRESSES);
+    command.env("XSAN_RUN_DIR", data_dir.with_extension("run")).env("XSAN_ADDRESS", ADDRESSES);
     command
 }
 
 fn cli(directory: &Path, arguments: &[&str]) -> Result<Vec<u8>> {
-    let output = command("xsan-cli", directory).args(arguments).output()?;
+    let output = command("xsan-cli", &directory.join("node-001")).args(arguments).output()?;
     ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(output.stdout)
 }
@@ -42,7 +43,7 @@ fn start(directory: &Path, name: &str) -> Result<Running> {
     fs::write(data_dir.join("node.json"), known.to_string())?;
     let log = File::options().create(true).append(true).open(data_dir.with_extension("log"))?;
     Running::start(
-        command("xsan-node", directory).arg("--data-dir").arg(&data_dir).stdout(log.try_clone()?).stderr(log),
+        command("xsan-node", &data_dir).arg("--data-dir").arg(&data_dir).stdout(log.try_clone()?).stderr(log),
     )
 }
 
@@ -75,13 +76,19 @@ fn opens_whole(release: &str) -> Result<()> {
     )?;
     Namespace::create()?.enter(|| {
         for is_upgraded in [false, true] {
-            let nodes = ["node-001", "node-002", "node-003"].map(|name| start(directory, name));
-            let mut nodes = nodes.into_iter().collect::<Result<Vec<_>>>()?;
+            // The last one is the standby of a mirror.
+            let names = ["node-001", "node-002", "node-003", "site-b"]
+                .into_iter()
+                .filter(|name| directory.join(name).exists());
+            let mut nodes = names.map(|name| start(directory, name)).collect::<Result<Vec<_>>>()?;
             // Other findings come with the age of the archive: late scrubs, backups and mirrors.
             until("all nodes to serve", RESYNC_DEADLINE, || {
-                let health = command("xsan-cli", directory).args(["--json", "health"]).output()?.stdout;
+                let health = command("xsan-cli", &directory.join("node-001"))
+                    .args(["--json", "health"])
+                    .output()?
+                    .stdout;
                 let health = String::from_utf8(health)?;
-                let serves = health.contains("\"findings\"")
+                let serves = health.starts_with('[')
                     && !["\"NODE_", "\"GROUPS_", "\"NO_LEADER"].iter().any(|code| health.contains(code));
                 Ok(if serves { Look::Done(()) } else { Look::NotYet(health) })
             })?;
