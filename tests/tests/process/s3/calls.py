@@ -11,6 +11,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
+
 from common import (
     KEY,
     MIB,

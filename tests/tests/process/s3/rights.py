@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from botocore import xform_name
 from botocore.exceptions import ClientError
+
 from common import ENDPOINTS, Cases, anonymous, cli, client, new_client, s3, try_cli
 
 CALLS_RS = pathlib.Path(__file__).parents[4] / "services/s3/src/calls.rs"
