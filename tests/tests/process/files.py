@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 MOUNTS = [Path(path) for path in os.environ["MOUNTS"].split(":")]
-SOURCE = Path(__file__).parents[3] / "metadata" / "gateway"
+SOURCE = Path(__file__).parents[3] / "services" / "metadata" / "gateway"
 LIBC = ctypes.CDLL(None, use_errno=True)
 PUNCH_HOLE = 3
 
