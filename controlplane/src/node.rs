@@ -38,6 +38,7 @@ use xsan_control_raft::encoding::RecordError;
 use xsan_control_raft::handle::{ProposeError, RaftHandle, StartError};
 use xsan_control_raft::log_store::{LogStore, RaftIdentity};
 use xsan_control_raft::offline;
+use xsan_control_raft::peer::Nodes;
 use xsan_control_raft::rollback::{Evidence, OwnRecord};
 use xsan_control_raft::service::Receiver;
 use xsan_control_raft::state_machine::StateMachine;
@@ -321,8 +322,12 @@ impl ControlNode {
         }
         let leader = Arc::new(Leader::new(handle.clone(), events));
         let link = Arc::new(Link::default());
-        let guests =
-            Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), settings.data_dir.clone());
+        let guests = Guests::new(
+            handle.clone(),
+            Arc::clone(&link),
+            Nodes::new(channels.clone()),
+            settings.data_dir.clone(),
+        );
         let socket = Arc::new(sockets.udp);
         let addresses = channels.addresses.clone();
         let context = Context {
@@ -349,14 +354,14 @@ impl ControlNode {
             handle: handle.clone(),
             leader,
             link,
-            channels,
+            nodes: Nodes::new(channels.clone()),
             default_replica_count: settings.default_replica_count,
             directories: Directories::new(settings.data_dir.clone(), settings.log_file.as_deref()),
             runtime: Handle::current(),
         };
         let (stop, stopped) = oneshot::channel();
         let split = settings.split(&context);
-        serve(settings, raft_runtime, sockets.tcp, &context, split.clone(), stopped);
+        serve(settings, raft_runtime, sockets.tcp, (&context, &channels), split.clone(), stopped);
         let mut tasks = JoinSet::new();
         tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()));
         tasks.spawn(host::watch(log, settings.election_timeout, context.problems.clone()));
@@ -371,9 +376,9 @@ impl ControlNode {
             link: Arc::clone(&context.link),
             leader: Arc::clone(&context.leader),
             keys: context.security.beats.clone(),
-            addresses: context.channels.addresses.clone(),
+            addresses: channels.addresses.clone(),
         };
-        spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, &context, record)?;
+        spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, (&context, &channels), record)?;
         let registered = settings.add_node(identity.instance, &context.security.trust.view());
         tasks.spawn(keep_registered(handle.clone(), registered));
         context.guests.spawn(&mut tasks);
@@ -530,12 +535,12 @@ fn serve(
     settings: &Settings,
     raft_runtime: &Handle,
     listener: Listeners,
-    context: &Context,
+    (context, channels): (&Context, &Channels),
     split: Split,
     stopped: oneshot::Receiver<()>,
 ) {
     let receiver = Receiver { handle: context.handle.clone() };
-    let (address, founding) = (settings.own_address(&context.channels), settings.cluster.founding);
+    let (address, founding) = (settings.own_address(channels), settings.cluster.founding);
     let internal = RaftServer::new(Internal { context: context.clone(), receiver, address, split, founding })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -565,7 +570,7 @@ fn spawn_tasks(
     raft_runtime: &Handle,
     tasks: &mut JoinSet<()>,
     heartbeats: &Heartbeats,
-    context: &Context,
+    (context, channels): (&Context, &Channels),
     record: &OwnRecord,
 ) -> Result<(), NodeError> {
     tasks.spawn_on(heartbeats.clone().send(), raft_runtime);
@@ -582,7 +587,7 @@ fn spawn_tasks(
     ));
     tasks.spawn(keep_client_addresses(context.handle.clone(), settings.client_ips.clone()));
     tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
-    let address = settings.own_address(&context.channels);
+    let address = settings.own_address(channels);
     let mut peers = settings.peers.clone();
     if let Startup::Join { address } = settings.startup
         && !settings.established
@@ -614,7 +619,7 @@ fn spawn_tasks(
         link: Arc::clone(&context.link),
         handle: context.handle.clone(),
         leader: Arc::clone(&context.leader),
-        channels: context.channels.clone(),
+        channels: channels.clone(),
         cluster_id: settings.cluster.name.clone(),
         record: record.clone(),
         guests: context.guests.clone(),
@@ -625,7 +630,7 @@ fn spawn_tasks(
         }),
     };
     if settings.established {
-        tasks.spawn(record.clone().confirm(context.handle.clone(), context.channels.clone()));
+        tasks.spawn(record.clone().confirm(context.handle.clone(), channels.clone()));
     }
     tasks.spawn(server.clone().report_slow());
     tasks.spawn(server.clone().report_space());

@@ -53,6 +53,13 @@ pub trait ClusterCall: Row + grpc::Call {
     const EFFECT: Effect;
     /// The feature level that it needs, and the name of that feature.
     const LEVEL: Option<(FeatureLevel, &str)> = None;
+    /// Whether a dry run replies with a plan.
+    const PLANS: bool = false;
+
+    /// Whether the request asks for a dry run.
+    fn is_dry_run(_: &Self::Request) -> bool {
+        false
+    }
 }
 
 macro_rules! rules {
@@ -78,13 +85,21 @@ macro_rules! rules {
 macro_rules! cluster {
     ($(
         $(#[$doc:meta])* $call:ident: $need:ident $kind:ident $effect:ident
-        $(, needs $level:ident $what:literal)? $(, tenant $names:tt -> $view:ident)? $(, sdk $method:tt)?;
+        $(, needs $level:ident $what:literal)? $(, plans[$($is_dry_run:tt)+])?
+        $(, tenant $names:tt -> $view:ident)? $(, sdk $method:tt)?;
     )+) => {
         rules! { CLUSTER: Cluster { $( $need $kind: $call; )+ } }
 
         $(impl ClusterCall for $call {
             const EFFECT: Effect = Effect::$effect;
             $( const LEVEL: Option<(FeatureLevel, &str)> = Some((FeatureLevel::$level, $what)); )?
+            $(
+                const PLANS: bool = true;
+
+                fn is_dry_run(request: &Self::Request) -> bool {
+                    request.$($is_dry_run)+
+                }
+            )?
         })+
 
         /// Passes all calls of `Cluster` to a macro, each with its part `tenant`.

@@ -145,9 +145,14 @@ impl AnyRequest {
 
     /// Makes one attempt.
     pub fn send(&self, channel: Channel) -> Boxed<'_, Result<AnyReply, Status>> {
+        self.send_with(channel, Request::new(()))
+    }
+
+    /// Makes one attempt, with the metadata of `head`.
+    pub fn send_with(&self, channel: Channel, head: Request<()>) -> Boxed<'_, Result<AnyReply, Status>> {
         Box::pin(async move {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(API_MESSAGE_MAX);
-            (self.decode)(send(&mut grpc, self.path, Request::new(self.bytes.clone())).await?.into_inner())
+            (self.decode)(send(&mut grpc, self.path, head.map(|()| self.bytes.clone())).await?.into_inner())
         })
     }
 }

@@ -61,7 +61,7 @@ pub async fn take_over(
         _ => return Err(ApiError::TakeoverLate { name: request.name }),
     };
     if state.map().volumes.get(&volume).is_some_and(|now| now.access != Access::Exclusive) {
-        context.guests.outlast(volume, |state| state.holds().valid(volume).cloned().collect()).await?;
+        context.guests.outlast_all(context.handle.for_real().await, volume).await?;
     }
     match state.map().volumes.get(&volume).filter(|now| now.access != Access::Exclusive) {
         None => Ok(taken),

@@ -56,7 +56,8 @@ pub async fn make(context: &Context, follows: Option<bool>) -> Result<BackUpStat
         ..backup
     };
     if let Some(follows) = follows {
-        context.last_backup.set(StateSaved { unix_ms: backup.created_unix_ms, follows }).await;
+        let saved = StateSaved { unix_ms: backup.created_unix_ms, follows };
+        context.last_backup.set(context.handle.for_real().await, saved).await;
     }
     Ok(BackUpStateReply { file: backup.to_file(), map_version: state.version().0 })
 }

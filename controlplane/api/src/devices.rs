@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
-use xsan_control_raft::peer::{addressed_to, client};
-use xsan_control_runtime::data_process::LinkError;
+use xsan_control_raft::peer::DeviceOrder;
+use xsan_control_runtime::data_process::{LinkError, Question};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::map::{Node, Store};
@@ -46,7 +46,7 @@ pub async fn change(
         && by.peer.address.is_none_or(|from| from.is_loopback() || from == node.address);
     let ask = async |change| at_node(context, &node, change, is_on_host).await;
     let (reply, is_leaving) = match change {
-        Change::Remove(RemoveDevice { dry_run, .. }) | Change::Replace(ReplaceDevice { dry_run, .. }) => {
+        Change::Remove(_) | Change::Replace(_) => {
             let listed = ask(trial_of(&context.handle.state(), change.clone())?).await?;
             let survey = Survey::current(context).await;
             let known = survey.state.map().nodes.get(&node.id);
@@ -64,7 +64,7 @@ pub async fn change(
             {
                 return Err(ApiError::Refused(refusal));
             }
-            if dry_run {
+            if context.handle.is_trial() {
                 return Ok(ChangeDeviceReply { plan, ..listed });
             }
             if let Some(detail) = plan.as_ref().and_then(|plan| plan.refusal.clone()) {
@@ -116,7 +116,6 @@ pub async fn cancel_drain(context: &Context, number: u64) -> Result<bool, ApiErr
         FeatureLevel::REPLACEMENTS,
         "a drain can be cancelled without device add",
     )?;
-    context.handle.end_trial().await;
     at_node(context, node, Change::Keep(store.device.clone()), false).await.map(|_| true)
 }
 
@@ -135,8 +134,12 @@ pub(super) async fn at_node(
     change: Change,
     is_on_host: bool,
 ) -> Result<ChangeDeviceReply, ApiError> {
+    let order = match DeviceOrder::to_check(&change) {
+        Some(order) => order,
+        None => DeviceOrder::to_make(context.handle.for_real().await, change),
+    };
     if node.id == context.handle.node() {
-        return local(context, change, is_on_host).await;
+        return local(context, order, is_on_host).await;
     }
     let object = format!("node {}", node.name);
     let silent = || {
@@ -144,10 +147,8 @@ pub(super) async fn at_node(
             format!("{object} does not answer; xsan-cli device list shows whether its devices have changed");
         ApiError::Refused(Refusal { code: Code::DevicesOutOfReach, object: object.clone(), message })
     };
-    let request = addressed_to(node, ChangeDeviceRequest { node: String::new(), change: Some(change) });
-    let mut client = client(&context.channels, node).ok_or_else(silent)?;
-    match timeout(CHANGE_WAIT + MAP_WAIT, client.local_change_device(request)).await.map_err(|_| silent())? {
-        Ok(reply) => Ok(reply.into_inner()),
+    match context.nodes.change_device(node, order, CHANGE_WAIT + MAP_WAIT).await {
+        Ok(reply) => Ok(reply),
         Err(status) => match <proto::ErrorDetail as prost::Message>::decode(status.details()) {
             Ok(detail) if detail.code != 0 => Err(refusal(detail.code, detail.object, detail.message)),
             _ => Err(silent()),
@@ -158,7 +159,7 @@ pub(super) async fn at_node(
 /// Lets this node's data process make a change. `is_on_host`: the caller runs on this host.
 pub async fn local(
     context: &Context,
-    change: Change,
+    order: DeviceOrder,
     is_on_host: bool,
 ) -> Result<ChangeDeviceReply, ApiError> {
     let state = context.handle.state();
@@ -167,7 +168,7 @@ pub async fn local(
         refusal(code.number().into(), object.clone(), format!("{object}: {message}"))
     };
     // Anyone may call an open cluster, and could otherwise wipe disks and files that are not XSAN's.
-    if matches!(&change, Change::Add(add) | Change::Replace(ReplaceDevice { new: Some(add), .. }) if add.force_format)
+    if matches!(order.change(), Change::Add(add) | Change::Replace(ReplaceDevice { new: Some(add), .. }) if add.force_format)
         && !is_on_host
         && !context.security.trust.view().roster.is_secure()
     {
@@ -176,8 +177,7 @@ pub async fn local(
             "in an open cluster, --force-format works only on the node's own host, with --address of that node",
         ));
     }
-    let request = ChangeDeviceRequest { node: String::new(), change: Some(change) };
-    match context.link.request(Body::ChangeDevice(request), CHANGE_WAIT).await {
+    match context.link.ask(Question::Devices(order), CHANGE_WAIT).await {
         Ok(Body::DeviceChanged(reply)) => Ok(reply),
         Ok(Body::Error(error)) => {
             Err(refusal(error.code, object.clone(), format!("{object}: {}", error.message)))

@@ -1,10 +1,11 @@
 //! The one way of every call of `Cluster` to its handler, from gRPC and from the page.
 //!
-//! The table of calls decides about feature level and tenants. A row without a handler does not compile.
+//! The table of calls decides about feature level, tenants and dry runs. A row without a handler does not compile.
 
 use prost::bytes::Bytes;
 use tonic::{Request, Status};
-use xsan_protocol::calls::{self, ClusterCall};
+use xsan_control_raft::trial::Trial;
+use xsan_protocol::calls::{self, ClusterCall, Effect};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::grpc::{self, Answer, Boxed, Incoming, Outgoing, Routes};
 use xsan_rpc::Admission;
@@ -96,7 +97,18 @@ fn prepare<C: Handler + Confined>(asked: Asked, bytes: Bytes) -> Result<Work, St
         let (context, by) = &*asked;
         let call =
             Call::begin(context, by, &request, C::HAS_IDS, &|tenant| C::check(&request, tenant)).await?;
-        match C::handle(context, by, request).await {
+        let trial = (C::is_dry_run(&request) && !context.handle.is_trial()).then(Trial::default);
+        let tried = trial.as_ref().map(|trial| context.for_trial(trial));
+        let mut reply = None;
+        let handler = async {
+            reply = Some(C::handle(tried.as_ref().unwrap_or(context), by, request).await?);
+            Ok(())
+        };
+        let has_plan = C::PLANS || C::EFFECT == Effect::Read;
+        match run(context, trial, has_plan, Box::pin(handler))
+            .await
+            .map(|()| reply.expect("it has succeeded"))
+        {
             Ok(mut reply) => {
                 call.end(Ok(&mut |tenant| C::filter(&mut reply, tenant)));
                 Ok(C::encode_reply(&reply))
@@ -107,6 +119,23 @@ fn prepare<C: Handler + Confined>(asked: Asked, bytes: Bytes) -> Result<Work, St
             }
         }
     }))
+}
+
+/// Runs a handler. `trial`: its request asks for a plan. `has_plan`: a dry run of the page gets its reply.
+async fn run(
+    context: &Context,
+    trial: Option<Trial>,
+    has_plan: bool,
+    handler: Boxed<'_, Result<(), ApiError>>,
+) -> Result<(), ApiError> {
+    match trial {
+        Some(trial) => trial.run(handler).await.unwrap_or(Err(ApiError::Unexpected))?,
+        None => handler.await?,
+    }
+    if !has_plan {
+        context.handle.for_real().await;
+    }
+    Ok(())
 }
 
 /// Answers the call that the `Admission` of the request names.

@@ -38,8 +38,7 @@ pub(super) fn failed(guest: &str) -> impl FnOnce(LibvirtError) -> ApiError {
 }
 
 pub(super) async fn find_guest(name: &str, with_backing: bool) -> Result<Guest, ApiError> {
-    let found =
-        libvirt::call::<Option<Guest>>(Request::Describe { guest: name.to_owned(), with_backing }).await;
+    let found = libvirt::describe(name, with_backing).await;
     let unknown =
         || refusal(name, "libvirt on this host knows no such guest; see virsh list --all".to_owned());
     found.map_err(failed(name))?.ok_or_else(unknown)
@@ -95,7 +94,7 @@ pub async fn attach(
         let _ = tokio::time::timeout(CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
         set_access(wanted).await?;
     }
-    let attached = libvirt::call::<String>(Request::Attach(disk)).await;
+    let attached = libvirt::change::<String>(context.handle.for_real().await, Request::Attach(disk)).await;
     if attached.is_err() && is_changed {
         set_access(known.access).await?;
     }
@@ -167,7 +166,7 @@ pub async fn detach(
     let found = uses.iter().find(|one| one.is_top && one.volume.name == volume);
     let found = found.ok_or_else(|| refusal(&name, format!("it has no disk that is volume {volume}")))?;
     let detach = Request::Detach { guest: guest.uuid.clone(), target: found.disk.target.clone() };
-    libvirt::call::<()>(detach).await.map_err(failed(&name))?;
+    libvirt::change::<()>(context.handle.for_real().await, detach).await.map_err(failed(&name))?;
     if matches!(found.source, Source::VhostUser(_)) {
         // Another guest may still use the socket.
         let _ = vhost::close(context, volume).await;
@@ -198,9 +197,12 @@ pub async fn take_snapshots(
         guest.disks.iter().filter(|disk| !disk.is_read_only && !is_whole(&disk.target, disk.backing.len()));
     let left_out = left_out.map(|disk| disk.target.clone()).collect();
     let frozen = match guest.state {
-        State::Running => {
-            context.guests.freeze(&guest.uuid).await.map(Some).map_err(|error| error.to_string())
-        }
+        State::Running => context
+            .guests
+            .freeze(context.handle.for_real().await, &guest.uuid)
+            .await
+            .map(Some)
+            .map_err(|error| error.to_string()),
         // Nothing writes, and the guest has no data that only its memory has.
         State::ShutOff => Ok(None),
         other => Err(format!("the guest is {}", other.name())),

@@ -3,6 +3,7 @@
 use tonic::{Request, Response, Status, Streaming};
 use xsan_control_core::state::command::Command;
 use xsan_control_raft::handle::ProposeError;
+use xsan_control_raft::peer::DeviceOrder;
 use xsan_control_raft::service::Receiver;
 use xsan_control_runtime::membership::address::OwnAddress;
 use xsan_control_runtime::membership::split::Split;
@@ -193,7 +194,8 @@ impl Raft for Internal {
         let (context, change) = (self.context.clone(), request.into_inner().change);
         let change =
             change.ok_or_else(|| ApiError::Invalid { field: "change", object: "node".to_owned() })?;
-        self.context.answer(async move { super::devices::local(&context, change, false).await }).await
+        let order = DeviceOrder::to_make(context.handle.for_real().await, change);
+        self.context.answer(async move { super::devices::local(&context, order, false).await }).await
     }
 
     async fn local_logs(
@@ -228,7 +230,8 @@ impl Raft for Internal {
         request: Request<proto::LocalQuotasRequest>,
     ) -> Result<Response<proto::QuotaReports>, Status> {
         self.context.check_addressee(&request)?;
-        let (context, grants) = (self.context.clone(), request.into_inner().grants);
+        let (context, real) = (self.context.clone(), self.context.handle.for_real().await);
+        let grants = request.into_inner().grants.map(|grants| (real, grants));
         self.context
             .answer(async move { Ok(crate::observe::quotas::exchange_locally(&context, grants).await) })
             .await

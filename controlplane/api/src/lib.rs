@@ -56,6 +56,7 @@ use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, InTask, Reply};
 use xsan_control_raft::peer::is_for_other;
+use xsan_control_raft::trial::Trial;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{Node, Volume};
 use xsan_protocol::objects::is_internal;
@@ -70,6 +71,11 @@ const NAME_WAIT: Duration = Duration::from_millis(500);
 type AnyReply = Box<dyn std::any::Any + Send>;
 
 impl Context {
+    /// Returns the context for a dry run.
+    pub fn for_trial(&self, trial: &Trial) -> Self {
+        Self { handle: self.handle.for_trial(trial), ..self.clone() }
+    }
+
     /// Computes an answer on the main runtime.
     ///
     /// A disconnected client stops the work, so that no change is retried longer than its client waits.

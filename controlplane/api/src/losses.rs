@@ -43,7 +43,8 @@ pub async fn accept(
     context: &Context,
     request: proto::AcceptLossRequest,
 ) -> Result<proto::AcceptLossReply, ApiError> {
-    let proto::AcceptLossRequest { name, kind, dry_run, groups: agreed } = request;
+    let proto::AcceptLossRequest { name, kind, groups: agreed, .. } = request;
+    let is_trial = context.handle.is_trial();
     newest(context).await;
     let id = if kind.is_none() { Some(context.volume_id(&name).await?) } else { None };
     let state = context.handle.state();
@@ -65,14 +66,14 @@ pub async fn accept(
     let recorded = volumes.iter().filter(|volume| !volume.lost_groups.is_empty());
     let lost = BTreeSet::from_iter(recorded.flat_map(|volume| map.lost_groups(volume)));
     let agreed_groups = BTreeSet::from_iter(agreed.iter().copied().map(GroupId));
-    let groups = if dry_run { lost.clone() } else { &lost & &agreed_groups };
+    let groups = if is_trial { lost.clone() } else { &lost & &agreed_groups };
     let mut reply =
         proto::AcceptLossReply { groups: groups.iter().map(|group| group.0).collect(), ..Default::default() };
     if let Some(id) = id {
         reply.bytes = if groups.is_empty() { 0 } else { bytes_in(map, volumes[0], &groups) };
         reply.snapshots = state.snapshots_of(id).map(|snapshot| snapshot.name.clone()).collect();
     }
-    if dry_run {
+    if is_trial {
         if id.is_some() {
             let damaged = damaged_ranges(&Survey::current(context).await, volumes[0]);
             // The blocks can be accepted without the pages.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use xsan_control_core::state::error::Refusal;
+use xsan_protocol::calls::DescribeFileSystem;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage};
 
 use super::Context;
@@ -48,10 +48,10 @@ async fn usage(context: &Context, name: &str) -> Result<FileSystemUsage, xsan_cl
         // A snapshot without a store has no client. The question would open it.
         let Some(store) = state.catalog().file_system(name) else { return Ok(FileSystemUsage::default()) };
         let process = state.catalog().processes.iter().find(|process| process.node == store.node);
-        if let Some(channel) = process.and_then(|process| context.channels.to(&process.address).ok()) {
+        if let Some(process) = process {
             let request = DescribeFileSystemRequest { name: name.to_owned() };
-            match ObjectsClient::new(channel).describe_file_system(request).await {
-                Ok(reply) => return Ok(reply.into_inner()),
+            match context.nodes.ask_at::<DescribeFileSystem>(&process.address, request).await {
+                Ok(reply) => return Ok(reply),
                 Err(status) => {
                     let is_final = |refusal: &xsan_client::Refusal| {
                         refusal.code().is_none_or(|code| code.retry() == Retry::Never)

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::{join_all, select_ok};
-use tokio::time::{sleep, timeout};
-use xsan_control_raft::peer::{addressed_to, client};
+use tokio::time::sleep;
+use xsan_protocol::calls::LocalCheckNetwork;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::{CheckNetworkReply, LocalCheckNetworkRequest, NodeLinks};
@@ -58,14 +58,7 @@ async fn ask_node(context: &Context, node: &Node, request: LocalCheckNetworkRequ
         let ports = context.probes.check(Some(NodeId(request.only)).filter(|only| only.0 != 0)).await;
         return Some(NodeLinks { has_answered: true, ports, ..NodeLinks::default() });
     }
-    let mut client = client(&context.channels, node)?;
-    Some(
-        timeout(CHECK_WAIT, client.local_check_network(addressed_to(node, request)))
-            .await
-            .ok()?
-            .ok()?
-            .into_inner(),
-    )
+    context.nodes.ask_within::<LocalCheckNetwork>(node, request, CHECK_WAIT).await
 }
 
 /// Answers the request of another node, or passes it on to its prober.

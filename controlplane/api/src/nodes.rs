@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use xsan_control_core::state::command::{Command, Reply, SetMaintenance, SetVoting};
+use xsan_control_core::state::command::{Command, SetMaintenance, SetVoting};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{ClusterId, NodeId};
@@ -48,8 +48,11 @@ pub async fn set_maintenance(
     let survey = Survey::current(context).await;
     let node = find_node(&survey.state, &request.node)?;
     let planned = stops::maintenance(&survey, node, &request);
-    let plan = carry_out(context, &survey, planned, request.dry_run).await?;
-    if !request.on || request.dry_run || !survey.serves(node.id) || stops::has_majority(&survey, node, false)
+    let plan = carry_out(context, &survey, planned).await?;
+    if !request.on
+        || context.handle.is_trial()
+        || !survey.serves(node.id)
+        || stops::has_majority(&survey, node, false)
     {
         return Ok(plan);
     }
@@ -168,7 +171,7 @@ pub async fn remove(
 ) -> Result<proto::NodePlan, ApiError> {
     let survey = Survey::current(context).await;
     let planned = plans::removal(&survey, find_node(&survey.state, &request.node)?, &request);
-    carry_out(context, &survey, planned, request.dry_run).await
+    carry_out(context, &survey, planned).await
 }
 
 /// # Errors
@@ -188,13 +191,9 @@ async fn carry_out(
     context: &Context,
     survey: &Survey,
     Planned { command, mut plan, refusal }: Planned,
-    dry_run: bool,
 ) -> Result<proto::NodePlan, ApiError> {
-    if dry_run {
-        let refusal = refusal.or_else(|| match (*survey.state).clone().apply(&command).0 {
-            Reply::Refused(refusal) => Some(refusal),
-            _ => None,
-        });
+    if context.handle.is_trial() {
+        let refusal = refusal.or_else(|| survey.state.tried(&command).err());
         plan.refusal = refusal.as_ref().map(proto::ErrorDetail::from);
         return Ok(plan);
     }

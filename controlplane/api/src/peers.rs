@@ -10,7 +10,6 @@ use std::time::Instant;
 
 use futures::future::join_all;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::Reply;
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
@@ -96,17 +95,13 @@ pub async fn add(context: &Context, request: proto::AddPeerRequest) -> Result<Pe
         })
     };
     // A refusal here must not use up the token.
-    if let (Reply::Refused(refusal), _) =
-        (*state).clone().apply(&xsan_control_runtime::security::command(add(nodes.clone())))
-    {
-        return Err(ApiError::Refused(refusal));
-    }
-    context.handle.end_trial().await;
+    state.tried(&xsan_control_runtime::security::command(add(nodes.clone()))).map_err(ApiError::Refused)?;
+    let real = context.handle.for_real().await;
     let own_name = if own_name.is_empty() { state.map().cluster_id.clone() } else { own_name };
     let pair =
         proto::PairRequest { secret: token.secret, name: own_name, nodes: first_nodes(context, &state) };
     let site = Site { name: name.clone(), nodes, ..Site::default() };
-    let reply = PeerLink::new(context).pair(&site, pair).await?;
+    let reply = PeerLink::new(context).pair(real, &site, pair).await?;
     let state = security::change(context, add(reply.nodes)).await?;
     spread(context).await;
     Ok(PeerStatus { own_name: reply.caller, ..status(&state, state.peer(&name)?) })

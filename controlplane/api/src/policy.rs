@@ -171,7 +171,7 @@ pub async fn set(
     let state = context.handle.state();
     let command =
         Command::SetPolicy(SetPolicy { volume: volume.0, policy: request.policy, related: request.related });
-    if !request.dry_run {
+    if !context.handle.is_trial() {
         check_fit(context, &command).await?;
         let state = context.handle.state();
         let snapshots = expiring(&state, &command, &request.delete_snapshots);
@@ -184,7 +184,7 @@ pub async fn set(
         });
         return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves, snapshots });
     }
-    let (Reply::Volume(volume), mut moves) = dry_run(context, &state, &command).await? else {
+    let (Reply::Volume(volume), mut moves) = plan_moves(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
     };
     let snapshots = expiring(&state, &command, &request.delete_snapshots);
@@ -202,7 +202,7 @@ pub async fn plan_change(
 ) -> Result<proto::PolicyPlan, ApiError> {
     let state = context.handle.state();
     let command = Command::ChangePolicy(at_level(&state, change)?);
-    let (Reply::Policy(after), moves) = dry_run(context, &state, &command).await? else {
+    let (Reply::Policy(after), moves) = plan_moves(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
     };
     let before = state.policies().get(&after.name).map(|policy| status(&state, &policy));
@@ -240,16 +240,12 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
 }
 
 /// Applies a command to a copy of the state. Returns its reply, and the moves that it begins.
-pub async fn dry_run(
+pub async fn plan_moves(
     context: &Context,
     before: &ClusterState,
     command: &Command,
 ) -> Result<(Reply, Vec<proto::MovePlan>), ApiError> {
-    let mut after = before.clone();
-    let reply = after.apply(command).0;
-    if let Reply::Refused(refusal) = reply {
-        return Err(ApiError::Refused(refusal));
-    }
+    let (after, reply) = before.tried(command).map_err(ApiError::Refused)?;
     check_fit(context, command).await?;
     let survey = Survey::of_serving(context).await;
     let (map, mut moving) = (after.map(), BTreeMap::<_, Vec<&Volume>>::new());

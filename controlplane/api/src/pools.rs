@@ -37,9 +37,10 @@ pub async fn define(
     request: proto::DefinePoolRequest,
 ) -> Result<proto::DefinePoolReply, ApiError> {
     let proto::DefinePoolRequest { pool, directory } = request;
+    let real = context.handle.for_real().await;
     let result = match directory.as_str() {
-        "" => libvirt::call(Request::RemovePool { name: pool.clone() }).await,
-        directory => context.guests.define_pool(&pool, directory.as_ref()).await,
+        "" => libvirt::change(real, Request::RemovePool { name: pool.clone() }).await,
+        directory => context.guests.define_pool(real, &pool, directory.as_ref()).await,
     };
     let object = format!("libvirt pool {pool}");
     result.map_err(|error| ApiError::Libvirt { object, message: error.to_string() })?;
@@ -122,6 +123,7 @@ pub async fn use_file(
     context: &Context,
     request: proto::UseFileRequest,
 ) -> Result<proto::UseFileReply, ApiError> {
-    let run = context.guests.use_file(VolumeId(request.volume), request.pid, request.r#use()).await?;
+    let real = context.handle.for_real().await;
+    let run = context.guests.use_file(real, VolumeId(request.volume), request.pid, request.r#use()).await?;
     Ok(proto::UseFileReply { run })
 }

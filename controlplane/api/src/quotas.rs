@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use xsan_control_core::quotas::Budget;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::proto::{self, QuotaGrant, QuotaGrants, QuotaUse, Role, TenantQuota, TenantQuotaStatus};
@@ -33,10 +33,9 @@ pub async fn set(
     context: &Context,
     request: proto::SetTenantQuotaRequest,
 ) -> Result<TenantQuotaStatus, ApiError> {
-    let (mut state, command) = ((*newest(context).await).clone(), Command::SetQuota(request.clone()));
-    if let (Reply::Refused(refusal), _) = state.apply(&command) {
-        return Err(ApiError::Refused(refusal));
-    } else if !request.dry_run {
+    let command = Command::SetQuota(request.clone());
+    let (mut state, _) = newest(context).await.tried(&command).map_err(ApiError::Refused)?;
+    if !context.handle.is_trial() {
         context.handle.propose_and_apply(command).await?;
         // The gateways get their grants, and the services count the buckets.
         sleep(2 * ROUND).await;
@@ -135,7 +134,9 @@ impl Rounds<'_> {
                 self.budgets().insert(quota.prefix.clone(), budget);
             }
             uses.clear();
-            for one in quotas::exchange(self.context, &state, Some(QuotaGrants { grants })).await.uses {
+            let real = self.context.handle.for_real().await;
+            for one in quotas::exchange(self.context, &state, Some((real, QuotaGrants { grants }))).await.uses
+            {
                 uses.entry(one.prefix.clone()).or_default().push(one);
             }
             if state.catalog().quotas.is_empty() {

@@ -119,11 +119,7 @@ async fn delete_expired(context: &Context, unflushed: &Unflushed) -> bool {
             Some(files) => Command::RemoveFileSnapshot(files.known()),
             None => Command::DeleteVolume(DeleteVolume { volume: snapshot.0 }),
         };
-        let is_free = !matches!(
-            (*state).clone().apply(&command).0,
-            xsan_control_core::state::command::Reply::Refused(_)
-        );
-        is_done &= !is_free || context.propose(command).await.is_ok();
+        is_done &= state.tried(&command).is_err() || context.propose(command).await.is_ok();
     }
     is_done
 }

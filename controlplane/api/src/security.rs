@@ -133,7 +133,7 @@ pub async fn secure(
         request.nodes = state.map().nodes.keys().map(|node| node.0).collect();
     }
     let mut reply = plan(context, &state, &request).await?;
-    if !request.dry_run {
+    if !context.handle.is_trial() {
         if state.roster().stage() == Stage::Open && !reply.silent_nodes.is_empty() {
             return Err(unfinished(&reply.silent_nodes, "the cluster is unchanged"));
         }
@@ -149,12 +149,7 @@ async fn plan(
     state: &ClusterState,
     request: &SecureClusterRequest,
 ) -> Result<proto::SecureClusterReply, ApiError> {
-    let mut after = state.clone();
-    if let (xsan_control_core::state::command::Reply::Refused(refusal), _) =
-        after.apply(&command(Change::Begin(request.clone())))
-    {
-        return Err(ApiError::Refused(refusal));
-    }
+    let (after, _) = state.tried(&command(Change::Begin(request.clone()))).map_err(ApiError::Refused)?;
     let roster = Roster { stage: Stage::Secure.into(), ..after.roster().clone() };
     let is_cut_off = |client: &PlainClient| {
         let Ok(address) = client.address.parse::<IpAddr>() else { return false };

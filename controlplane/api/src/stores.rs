@@ -178,17 +178,16 @@ pub async fn set_policy(
     context: &Context,
     request: proto::SetStorePolicyRequest,
 ) -> Result<proto::SetStorePolicyReply, ApiError> {
-    let proto::SetStorePolicyRequest { kind, name, policy, dry_run, related, delete_snapshots } = request;
+    let proto::SetStorePolicyRequest { kind, name, policy, related, delete_snapshots, .. } = request;
     let kind =
         StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
     let state = newest(context).await;
     let store = find(&state, kind, &name)?.id;
     let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
     let snapshots = policy::expiring(&state, &command, &delete_snapshots);
-    if dry_run {
-        let (_, moves) = policy::dry_run(context, &state, &command).await?;
-        let mut after = ClusterState::clone(&state);
-        after.apply(&command);
+    if context.handle.is_trial() {
+        let (_, moves) = policy::plan_moves(context, &state, &command).await?;
+        let (after, _) = state.tried(&command).map_err(ApiError::Refused)?;
         return Ok(proto::SetStorePolicyReply {
             store: Some(status(&after, kind, &name)?),
             moves,

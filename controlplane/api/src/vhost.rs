@@ -44,7 +44,7 @@ async fn request(context: &Context, name: &str, close: bool) -> Result<String, A
     let found = context.named(name).await;
     let volume = found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })?;
     let body = Body::VhostSocketRequest(proto::VhostSocketRequest { volume: volume.0, close });
-    match context.link.request(body, GATHER_WAIT).await {
+    match context.link.change(context.handle.for_real().await, body, GATHER_WAIT).await {
         Ok(Body::VhostSocketReply(reply)) => Ok(reply.path),
         Ok(Body::Error(error)) => {
             let code = u16::try_from(error.code).ok().and_then(Code::from_number).unwrap_or(Code::Internal);

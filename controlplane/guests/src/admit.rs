@@ -14,6 +14,7 @@ use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::timing::{HOST_HEARD, LEADER_WAIT};
 use xsan_control_raft::handle::ProposeError;
+use xsan_control_raft::trial::Real;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
@@ -71,7 +72,7 @@ impl Guests {
     ///
     /// # Errors
     /// 306 `VolumeAttached`: a guest holds the volume, or this guest has lost it.
-    pub async fn admit(&self, id: VolumeId, opener: &Opener) -> Result<(), ProposeError> {
+    pub async fn admit(&self, _: Real, id: VolumeId, opener: &Opener) -> Result<(), ProposeError> {
         let state = self.handle.state();
         let Some(volume) = state.map().volumes.get(&id).filter(|_| self.has_holds()) else { return Ok(()) };
         match &opener.program {
@@ -117,7 +118,13 @@ impl Guests {
     }
 
     /// Lets a process use a file of a pool. Returns the run of the guest that it is, or 0.
-    pub async fn use_file(&self, id: VolumeId, pid: u32, wanted: FileUse) -> Result<u64, ProposeError> {
+    pub async fn use_file(
+        &self,
+        real: Real,
+        id: VolumeId,
+        pid: u32,
+        wanted: FileUse,
+    ) -> Result<u64, ProposeError> {
         let has_others = self.handle.state().feature_level() >= FeatureLevel::GUARDS;
         if let Some(qemu) = process::other_qemu(pid).filter(|_| has_others) {
             self.use_file_as(id, &qemu, wanted).await?;
@@ -131,18 +138,18 @@ impl Guests {
         match wanted {
             FileUse::HoldToRead | FileUse::HoldShared | FileUse::HoldAlone | FileUse::Release => {}
             FileUse::Open if run == 0 => {}
-            FileUse::Open => match self.admit(id, &opener).await {
+            FileUse::Open => match self.admit(real, id, &opener).await {
                 Err(ProposeError::Refused(refusal)) => tracing::info!("{}", refusal.message),
                 result => result?,
             },
-            FileUse::Write => self.admit(id, &opener).await?,
+            FileUse::Write => self.admit(real, id, &opener).await?,
             FileUse::Shrink => {
                 let state = self.handle.state();
                 if let Some(volume) = state.map().volumes.get(&id).filter(|_| run != 0 && self.enlarges(id)) {
                     // QEMU sets the size that this node gave it, but the operator has enlarged the file again.
                     state.check_not_held(volume, 0).map_err(refused)?;
                 }
-                self.admit(id, &opener).await?;
+                self.admit(real, id, &opener).await?;
                 self.outlast(id, |state| holds_of_others(state, id, run)).await?;
             }
         }
@@ -210,7 +217,12 @@ impl Guests {
     ///
     /// # Errors
     /// 306 `VolumeAttached`: some of them stay.
-    pub async fn outlast(
+    pub async fn outlast_all(&self, _: Real, id: VolumeId) -> Result<(), ProposeError> {
+        self.outlast(id, |state| state.holds().valid(id).cloned().collect()).await
+    }
+
+    /// Like `outlast_all`, for some of the holds.
+    pub(super) async fn outlast(
         &self,
         id: VolumeId,
         holds: impl Fn(&ClusterState) -> Vec<Hold>,

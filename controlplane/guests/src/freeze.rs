@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::time::Duration;
+use xsan_control_raft::trial::Real;
 
 use super::Guests;
 use super::libvirt::{self, Helper, LibvirtError};
@@ -32,7 +33,7 @@ impl Guests {
     }
 
     /// Freezes the file systems. The guest first writes its caches, so only the caller limits the time.
-    pub async fn freeze(&self, uuid: &str) -> Result<Frozen, LibvirtError> {
+    pub async fn freeze(&self, _: Real, uuid: &str) -> Result<Frozen, LibvirtError> {
         let request = Request::Freeze { guest: uuid.to_owned(), marker: self.markers().join(uuid) };
         let mut helper = Helper::start(&request).await?;
         helper.answer::<()>().await?;

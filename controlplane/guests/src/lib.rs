@@ -39,8 +39,8 @@ pub use admit::Opener;
 
 use libvirt::{Helper, LibvirtError};
 use messages::{Host, Request};
-use xsan_control_raft::channels::Channels;
 use xsan_control_raft::handle::RaftHandle;
+use xsan_control_raft::peer::Nodes;
 use xsan_control_runtime::data_process::Link;
 
 /// Wait before `xsan-libvirt` is started again, at first and at last.
@@ -54,7 +54,7 @@ const TICK: Duration = Duration::from_millis(250);
 pub struct Guests {
     handle: RaftHandle,
     link: Arc<Link>,
-    channels: Channels,
+    nodes: Nodes,
     data_dir: PathBuf,
     /// The last report of libvirt. `None`: libvirtd does not run.
     reports: watch::Sender<Option<Arc<Report>>>,
@@ -72,9 +72,9 @@ struct Report {
 
 impl Guests {
     /// Creates the state. Nothing runs before [`Self::spawn`].
-    pub fn new(handle: RaftHandle, link: Arc<Link>, channels: Channels, data_dir: PathBuf) -> Self {
+    pub fn new(handle: RaftHandle, link: Arc<Link>, nodes: Nodes, data_dir: PathBuf) -> Self {
         let (reports, refresh, findings) = (watch::Sender::new(None), Arc::default(), Arc::default());
-        Self { handle, link, channels, data_dir, reports, refresh, findings, enlarged: Arc::default() }
+        Self { handle, link, nodes, data_dir, reports, refresh, findings, enlarged: Arc::default() }
     }
 
     /// Starts the tasks that follow the guests.

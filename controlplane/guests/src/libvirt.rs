@@ -10,8 +10,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
+use xsan_control_raft::trial::Real;
 
-use super::messages::{Answer, Request};
+use super::messages::{Answer, Guest, Request};
 
 /// libvirtd looks at each file of a new pool, which takes longer for many files.
 const WAIT: Duration = Duration::from_secs(60);
@@ -41,14 +42,33 @@ pub fn is_installed() -> bool {
     program("xsan-libvirt").exists()
 }
 
-/// Carries out one request. `T` is the type that the request names.
-pub async fn call<T: DeserializeOwned>(request: Request) -> Result<T, LibvirtError> {
+/// Lists all guests, also those that are shut off.
+pub async fn list() -> Result<Vec<Guest>, LibvirtError> {
+    call(Request::List).await
+}
+
+/// Describes a guest, if there is one. `with_backing`: also finds the backing files of a guest that is shut off.
+pub async fn describe(guest: &str, with_backing: bool) -> Result<Option<Guest>, LibvirtError> {
+    call(Request::Describe { guest: guest.to_owned(), with_backing }).await
+}
+
+/// Returns the XML with which a guest would start next, without its passwords.
+pub async fn definition(guest: &str) -> Result<String, LibvirtError> {
+    call(Request::Definition { guest: guest.to_owned() }).await
+}
+
+/// Carries out any request of the API. `T` is the type that the request names.
+pub async fn change<T: DeserializeOwned>(_: Real, request: Request) -> Result<T, LibvirtError> {
+    call(request).await
+}
+
+pub(crate) async fn call<T: DeserializeOwned>(request: Request) -> Result<T, LibvirtError> {
     let answer = async { Helper::start(&request).await?.answer().await };
     tokio::time::timeout(WAIT, answer).await.map_err(|_| LibvirtError::Silent)?
 }
 
 /// A running `xsan-libvirt`.
-pub struct Helper {
+pub(crate) struct Helper {
     child: Child,
     answers: Lines<BufReader<ChildStdout>>,
 }

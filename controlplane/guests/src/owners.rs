@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use xsan_control_core::state::command::{Command, Fence};
 use xsan_control_core::state::error::StateError;
 use xsan_control_raft::handle::ProposeError;
-use xsan_control_raft::peer::{addressed_to, answer_in_time, client};
+use xsan_protocol::calls::LocalGuestStays;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{GuestStaysReply, GuestStaysRequest, Hold};
@@ -84,7 +84,7 @@ impl Guests {
         let request = GuestStaysRequest { guest: guest.to_owned(), volume: volume.to_owned() };
         let state = self.handle.state();
         let node = state.map().nodes.get(&node)?;
-        answer_in_time(client(&self.channels, node)?.local_guest_stays(addressed_to(node, request))).await
+        self.nodes.ask::<LocalGuestStays>(node, request).await
     }
 
     /// Whether libvirt on the host of a hold confirms that its guest migrates.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use xsan_control_raft::trial::Real;
 use xsan_protocol::health::Check;
 
 use super::Guests;
@@ -56,7 +57,7 @@ impl Guests {
     }
 
     /// Defines and starts a pool at libvirt. Starts xsan-pool first, unless it runs.
-    pub async fn define_pool(&self, name: &str, directory: &Path) -> Result<(), LibvirtError> {
+    pub async fn define_pool(&self, _: Real, name: &str, directory: &Path) -> Result<(), LibvirtError> {
         let not_served = |reason: String| LibvirtError::NotServed { directory: directory.to_owned(), reason };
         let root = directory.parent().filter(|_| directory.is_absolute() && directory.ends_with(name));
         let root =

@@ -17,6 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::{AnyReply, AnyRequest, Boxed};
 use xsan_protocol::ids::ClusterId;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::raft_client::RaftClient;
@@ -124,6 +125,19 @@ impl Channels {
         let channel = self.dialer.lazy_channel(&endpoint);
         open.insert(address.to_owned(), channel.clone());
         Ok(channel)
+    }
+
+    /// Makes one attempt of any call.
+    pub(super) fn send<'a>(
+        &'a self,
+        address: &'a str,
+        request: Request<AnyRequest>,
+    ) -> Boxed<'a, Result<AnyReply, Status>> {
+        Box::pin(async move {
+            let (metadata, extensions, message) = request.into_parts();
+            let tagged = { self.tag }.call(Request::from_parts(metadata, extensions, ()))?;
+            message.send_with(self.to(address)?, tagged).await
+        })
     }
 
     /// Returns a client of the internal service at `address`.

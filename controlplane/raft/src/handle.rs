@@ -34,7 +34,7 @@ use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::standing::Switches;
 use super::state_machine::StateMachine;
 use super::ticks::{self, LeaderContact};
-use super::trial::Trial;
+use super::trial::{Real, Trial};
 use super::{Raft, TypeConfig, offline};
 use crate::clock::Sleep;
 
@@ -174,11 +174,9 @@ impl RaftHandle {
         self.trial.is_some()
     }
 
-    /// In a trial, reports that the call would be accepted, and never returns.
-    pub async fn end_trial(&self) {
-        if let Some(trial) = &self.trial {
-            trial.accept().await
-        }
+    /// Returns the right to make changes. In a trial, it reports that the call is accepted, and never returns.
+    pub async fn for_real(&self) -> Real {
+        Trial::pass(self.trial.as_ref()).await
     }
 
     /// Makes this node the only voter of a new cluster. Does nothing if the node has a log already.
@@ -332,6 +330,7 @@ impl RaftHandle {
     /// # Errors
     /// This node does not lead, or another membership change is in progress. Retry later.
     pub async fn add_learner(&self, node: u64, address: &str) -> Result<(), ProposeError> {
+        self.for_real().await;
         let peer = BasicNode { addr: address.to_owned() };
         self.raft.add_learner(node, peer, false).await.map_err(write_error)?;
         Ok(())
@@ -340,6 +339,7 @@ impl RaftHandle {
     /// # Errors
     /// This node does not lead, or another membership change is in progress. Retry later.
     pub async fn change_voters(&self, voters: BTreeSet<u64>) -> Result<(), ProposeError> {
+        self.for_real().await;
         self.raft.change_membership(voters, true).await.map_err(write_error)?;
         Ok(())
     }
@@ -349,6 +349,7 @@ impl RaftHandle {
     /// # Errors
     /// This node does not lead, or another membership change is in progress. Retry later.
     pub async fn remove_learner(&self, node: u64) -> Result<(), ProposeError> {
+        self.for_real().await;
         let change = ChangeMembers::RemoveNodes([node].into());
         self.raft.change_membership(change, false).await.map_err(write_error)?;
         Ok(())
@@ -364,6 +365,7 @@ impl RaftHandle {
             if let Some(refusal) = too_large(&command) {
                 return Ok(Reply::Refused(refusal));
             }
+            self.for_real().await;
             match tokio::time::timeout(TRY_WAIT, self.raft.client_write(command)).await {
                 Ok(Ok(written)) => Ok(written.data),
                 Ok(Err(error)) => Err(write_error(error)),
@@ -381,6 +383,7 @@ impl RaftHandle {
         if let Some(refusal) = too_large(&command) {
             return Ok(Reply::Refused(refusal));
         }
+        self.for_real().await;
         let mut role = self.watch_role();
         // This node may lead again in a later term, with leases that the command does not know.
         let (responder, mut write) = ProgressResponder::complete_only();
@@ -427,14 +430,13 @@ impl RaftHandle {
     /// Returns the reply, which may be a refusal, and a version of the state that shows the command.
     fn commit(&self, command: Command) -> Boxed<'_, Result<(Reply, MapVersion), ProposeError>> {
         Box::pin(async move {
-            if let Some(trial) = &self.trial {
-                let mut copy = ClusterState::clone(&self.state());
-                let version = copy.version();
-                return match too_large(&command).map_or_else(|| copy.apply(&command).0, Reply::Refused) {
-                    refused @ Reply::Refused(_) => Ok((refused, version)),
-                    _ => trial.accept().await,
-                };
+            if self.is_trial() {
+                let state = self.state();
+                if let Some(refusal) = too_large(&command).or_else(|| state.tried(&command).err()) {
+                    return Ok((Reply::Refused(refusal), state.version()));
+                }
             }
+            self.for_real().await;
             let deadline = Instant::now() + LEADER_WAIT;
             let mut outcome_unknown = false;
             loop {

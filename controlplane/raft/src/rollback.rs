@@ -228,7 +228,7 @@ pub async fn ask_members(
     wait: Duration,
 ) -> Vec<(NodeId, Result<proto::LookUpMemberReply, tonic::Status>)> {
     let ask = async |node: &xsan_protocol::map::Node| {
-        let mut client = super::peer::client(channels, node)?;
+        let mut client = channels.client(&channels.addresses.of_node(node).to_string()).ok()?;
         let call = client.look_up_member(proto::LookUpMemberRequest { node: own.0 });
         Some((node.id, tokio::time::timeout(wait, call).await.ok()?.map(tonic::Response::into_inner)))
     };

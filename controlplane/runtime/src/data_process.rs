@@ -10,6 +10,8 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use xsan_control_core::lease::holder::Holder;
 use xsan_control_core::lease::{Beat, Grant};
 use xsan_control_core::time::BootTime;
+use xsan_control_raft::peer::DeviceOrder;
+use xsan_control_raft::trial::Real;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Incarnation, NodeId, StoreId};
@@ -84,6 +86,15 @@ impl Rate {
         let ms = u64::try_from(to.since(*from).as_millis()).unwrap_or(u64::MAX);
         after.saturating_sub(*before).saturating_mul(1000).checked_div(ms).unwrap_or(0)
     }
+}
+
+/// A request to the data process that needs no `Real`, or has got one already.
+pub enum Question {
+    Perf(proto::PerfStatsRequest),
+    Block(proto::BlockQuery),
+    Usage,
+    Flush(proto::FlushRequest),
+    Devices(DeviceOrder),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -343,11 +354,27 @@ impl Link {
         }
     }
 
-    /// Sends the data process a request and waits for its answer.
+    /// Sends the data process a request that a dry run may make, and waits for its answer.
     ///
     /// # Errors
     /// 6 `Busy` if no data process is linked, 5 `Timeout`.
-    pub async fn request(&self, body: Body, wait: Duration) -> Result<Body, LinkError> {
+    pub async fn ask(&self, question: Question, wait: Duration) -> Result<Body, LinkError> {
+        let body = match question {
+            Question::Perf(request) => Body::PerfStatsRequest(request),
+            Question::Block(query) => Body::BlockQuery(query),
+            Question::Usage => Body::UsageRequest(proto::UsageRequest {}),
+            Question::Flush(request) => Body::FlushRequest(request),
+            Question::Devices(order) => Body::ChangeDevice(order.into()),
+        };
+        self.request(body, wait).await
+    }
+
+    /// Like `ask`, for any request.
+    pub async fn change(&self, _: Real, body: Body, wait: Duration) -> Result<Body, LinkError> {
+        self.request(body, wait).await
+    }
+
+    async fn request(&self, body: Body, wait: Duration) -> Result<Body, LinkError> {
         let (answer, outbound, message) = {
             let mut inner = self.lock();
             inner.next_request += 1;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use tokio::sync::watch;
+use xsan_control_raft::trial::Real;
 use xsan_protocol::proto::StateSaved;
 
 /// `--follow` saves after each change of the cluster. The file gets a new time at most this often.
@@ -31,7 +32,11 @@ impl LastBackup {
         *self.record.borrow()
     }
 
-    pub async fn set(&self, new: StateSaved) {
+    pub async fn set(&self, _: Real, new: StateSaved) {
+        self.save(new).await;
+    }
+
+    async fn save(&self, new: StateSaved) {
         let period = |saved: StateSaved| (saved.follows, saved.unix_ms / WRITE_INTERVAL_MS);
         if self.record.send_replace(Some(new)).map(period) == Some(period(new)) {
             return;
@@ -54,7 +59,7 @@ mod tests {
         let last = LastBackup::load(directory.path());
         assert_eq!(last.get(), None);
         for (unix_ms, follows) in [(1, true), (2, false), (3, true), (WRITE_INTERVAL_MS, true)] {
-            last.set(StateSaved { unix_ms, follows }).await;
+            last.save(StateSaved { unix_ms, follows }).await;
             assert_eq!(LastBackup::load(directory.path()).get(), Some(StateSaved { unix_ms, follows }));
         }
     }

@@ -137,7 +137,7 @@ impl LinkServer {
             }
             let known = self.handle.state().map().volume_named(&open.name).map(|volume| volume.id);
             if let Some(id) = known {
-                self.guests.admit(id, &opener).await?;
+                self.guests.admit(self.handle.for_real().await, id, &opener).await?;
             }
             let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
             let move_home = self.maybe_take_home(&open.name).await;
@@ -148,7 +148,7 @@ impl LinkServer {
             }
             // This node's state may have been too old before.
             self.await_peer(&open).await?;
-            self.guests.admit(volume.id, &opener).await?;
+            self.guests.admit(self.handle.for_real().await, volume.id, &opener).await?;
             if is_unknown {
                 self.guests.refuse_second_start(&volume, &open.owner).await?;
             }
@@ -190,7 +190,7 @@ impl LinkServer {
     pub(super) async fn admit(&self, guest: proto::AdmitGuest) -> Body {
         let admitted = async {
             let opener = Opener::new(guest.pid, self.owner(""));
-            self.guests.admit(VolumeId(guest.volume), &opener).await?;
+            self.guests.admit(self.handle.for_real().await, VolumeId(guest.volume), &opener).await?;
             Ok(Body::GuestAdmitted(proto::GuestAdmitted {}))
         };
         answer_by(Instant::now() + OPEN_WAIT, &guest.volume.to_string(), || true, admitted).await

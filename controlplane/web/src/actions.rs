@@ -2,7 +2,7 @@
 //!
 //! `fields` reads the request, and `identities` checks its names. The other files have the handlers.
 //!
-//! Invariant: a request with `dry_run` changes nothing. `change!` makes it a `Trial`, and `plan!` the API's own dry run.
+//! Invariant: a request with `dry_run` changes nothing. Its whole action runs as a `Trial`.
 
 mod fields;
 mod identities;
@@ -16,12 +16,10 @@ mod users;
 mod volumes;
 
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::rejection::JsonRejection;
 use serde_json::{Map, Value};
-use xsan_control_api::dispatch;
-use xsan_control_api::observe::{Context, fan_out};
-use xsan_control_raft::trial::Trial;
+use xsan_control_api::observe::fan_out;
+use xsan_control_raft::trial::{Real, Trial};
 use xsan_protocol::calls::Rule;
 use xsan_protocol::error::Code;
 
@@ -35,7 +33,6 @@ struct Action {
     caller: Caller,
     rule: &'static Rule,
     fields: Fields,
-    dry_run: bool,
 }
 
 impl Action {
@@ -46,47 +43,26 @@ impl Action {
         Ok(name)
     }
 
-    /// Makes a dry run, on the leader's newest state.
-    async fn trial(&self, request: tonic::Request<Bytes>) -> Result<(), Failure> {
-        let (trial, real) = (Trial::default(), &self.caller.context);
-        fan_out::catch_up(real).await.ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
-        let context = Context { handle: real.handle.for_trial(&trial), ..real.clone() };
-        Ok(trial.run(Box::pin(async { dispatch::answer(&context, request).await.map(drop) })).await?)
+    fn is_trial(&self) -> bool {
+        self.caller.context.handle.is_trial()
+    }
+
+    /// Ends the reading of the fields, and a dry run. For changes that are no calls of `Cluster`.
+    async fn for_real(&self) -> Result<Real, Failure> {
+        self.fields.finish()?;
+        Ok(self.caller.context.handle.for_real().await)
     }
 }
 
-/// Ends the reading of the fields, and returns from the present function in a dry run.
-macro_rules! end_dry_run {
-    ($action:ident) => {
-        $action.fields.finish()?;
-        if $action.dry_run {
-            return Ok(serde_json::json!({ "dry_run": true }));
-        }
-    };
-}
-
-/// Makes a call of the API that has no dry run of its own.
+/// Ends the reading of the fields, and makes a call of the API.
 macro_rules! change {
     ($action:ident, $call:ident, $message:expr) => {{
         let message = $message;
         $action.fields.finish()?;
-        if $action.dry_run {
-            $action.trial($action.caller.request::<xsan_protocol::calls::$call>(&message)?).await?;
-            return Ok(serde_json::json!({ "dry_run": true }));
-        }
         super::super::caller::call!($action.caller, $call, message)
     }};
 }
-
-/// Makes a call of the API whose message says whether it is a dry run.
-macro_rules! plan {
-    ($action:ident, $call:ident, $message:expr) => {{
-        let message = $message;
-        $action.fields.finish()?;
-        super::super::caller::call!($action.caller, $call, message)
-    }};
-}
-use {change, end_dry_run, plan};
+use change;
 
 /// Each row has the name of an action, the call whose role it needs, and its handler.
 macro_rules! actions {
@@ -182,10 +158,18 @@ pub async fn run(
     let (name, rule) = rules().find(|(name, _)| *name == wanted).ok_or_else(unknown)?;
     caller.admit_to(rule)?;
     let identities = identities::check(&caller, &mut fields).await?;
-    let mut answer = dispatch(name, Action { caller, rule, fields, dry_run }).await?;
-    if let Some(answer) = answer.as_object_mut().filter(|_| dry_run) {
-        answer.insert("identities".to_owned(), serde_json::json!(identities));
+    if !dry_run {
+        return Ok(Json(dispatch(name, Action { caller, rule, fields }).await?));
     }
+    let trial = Trial::default();
+    fan_out::catch_up(&caller.context)
+        .await
+        .ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
+    let caller = Caller { context: caller.context.for_trial(&trial), ..caller };
+    let plan = trial.run(dispatch(name, Action { caller, rule, fields })).await.transpose()?;
+    let mut answer = plan.unwrap_or_else(|| Map::new().into());
+    answer["dry_run"] = true.into();
+    answer["identities"] = serde_json::json!(identities);
     Ok(Json(answer))
 }
 

@@ -200,7 +200,7 @@ impl Caller {
     }
 
     /// Makes the request for a handler of the API.
-    pub fn request<C: ClusterCall>(&self, message: &C::Request) -> Result<tonic::Request<Bytes>, Failure> {
+    fn request<C: ClusterCall>(&self, message: &C::Request) -> Result<tonic::Request<Bytes>, Failure> {
         let mut request = tonic::Request::new(C::encode_request(message));
         request.extensions_mut().insert(self.admit_to(C::RULE)?);
         Ok(request)

@@ -20,10 +20,10 @@ use xsan_client::view::quota::TenantQuotaView;
 use xsan_control_api::observe::survey::Survey;
 use xsan_control_api::observe::{Context, fan_out, mirrors, quotas, status};
 use xsan_control_core::state::ClusterState;
-use xsan_control_raft::peer::answer_in_time;
+use xsan_control_raft::peer::ANSWER_WAIT;
+use xsan_protocol::calls::ListServices;
 use xsan_protocol::health::Check;
 use xsan_protocol::objects::{is_internal, volume_label};
-use xsan_protocol::proto::objects_client::ObjectsClient;
 use xsan_protocol::proto::{
     self, ClusterStatusReply, DataStatus, Latency, MirrorRole, NodePerf, ServiceStats, StoreKind,
 };
@@ -122,8 +122,8 @@ async fn collect(context: &Context) -> String {
 async fn services(context: &Context) -> Vec<ServiceStats> {
     let ask = async {
         let address = context.handle.state().catalog().process(context.handle.node().0)?.address.clone();
-        let mut client = ObjectsClient::new(context.channels.to(&address).ok()?);
-        answer_in_time(client.list_services(proto::ListServicesRequest {})).await
+        let services = context.nodes.ask_at::<ListServices>(&address, proto::ListServicesRequest {});
+        tokio::time::timeout(ANSWER_WAIT, services).await.ok()?.ok()
     };
     ask.await.unwrap_or_default().services
 }

@@ -75,6 +75,18 @@ impl proto::LogPosition {
     }
 }
 
+impl proto::change_device_request::Change {
+    /// Whether the node only checks its devices.
+    pub const fn is_dry_run(&self) -> bool {
+        match self {
+            Self::Remove(proto::RemoveDevice { dry_run, .. })
+            | Self::Replace(proto::ReplaceDevice { dry_run, .. }) => *dry_run,
+            Self::TryAdd(_) | Self::CheckKeys(_) => true,
+            Self::Add(_) | Self::Rekey(_) | Self::Keep(_) => false,
+        }
+    }
+}
+
 impl proto::command::InTask {
     /// The command to apply. `None` if it is missing, or this release does not know it.
     pub fn inner(&self) -> Option<&Command> {

@@ -6,6 +6,7 @@
 //! - `changes` if the audit records each call. `other` calls read, move data, or repeat for one audited change.
 //! - The `Effect` of a repetition.
 //! - `needs`: the feature level, and the feature's name in the message that refuses it.
+//! - `plans`: the field with which a request asks for a dry run, whose reply is a plan. The page can try any call.
 //! - `tenant`: the fields with names that a tenant must own, and whether it gets the `whole` reply. `tenants.rs` of the
 //!   control plane has the code for `checked` and `filtered`. A row without this part refuses tenants.
 //! - `sdk`: a method of `ControlClient`, which the row's comment describes. It takes the `request` or its fields,
@@ -13,6 +14,7 @@
 
 use super::{ClusterCall, Effect, Need, Row, Rule};
 use crate::feature::FeatureLevel;
+use crate::proto::change_device_request::Change;
 
 cluster! {
     ClusterStatus: User other Read,
@@ -63,6 +65,7 @@ cluster! {
         sdk[delete_policy(name: &str)];
     /// Gives a volume another policy. If that needs other devices, its data begins to move there.
     SetVolumePolicy: Operator changes Repeatable, needs POLICIES "volumes can have policies",
+        plans[dry_run],
         sdk[set_volume_policy(request) -> SetVolumePolicyReply];
     /// Decides which clients may open a volume. `access` is a number of `proto::Access`.
     SetVolumeAccess: Tenant changes Repeatable, needs POLICIES "volumes can be exclusive",
@@ -185,6 +188,7 @@ cluster! {
         sdk[measure_store(kind: StoreKind, name: &str) -> Footprint];
     /// Gives the store of a bucket, or a file system, another policy. The call does not wait for the move of its data.
     SetStorePolicy: Operator changes Repeatable, needs OBJECT_STORES "the cluster can store objects and files",
+        plans[dry_run],
         sdk[set_store_policy(request) -> SetStorePolicyReply];
     CreateFileSystem: Tenant changes Once, needs OBJECT_STORES "the cluster can store objects and files",
         tenant(name: file_system) -> whole;
@@ -226,6 +230,7 @@ cluster! {
         sdk[delete_webhook(name: &str)];
     /// Creates or changes the quota of a prefix.
     SetTenantQuota: Operator changes Repeatable, needs QUOTAS "tenants can have quotas",
+        plans[dry_run],
         sdk[set_tenant_quota(request) -> TenantQuotaStatus];
     /// Lists the quotas by prefix, with their use. A tenant gets its own.
     ListTenantQuotas: User other Read,
@@ -277,8 +282,10 @@ cluster! {
     /// Changes a mirror. A point or a verification goes on after the reply.
     ChangeMirror: Operator changes Once,
         sdk[change_mirror(name: &str, change: change_mirror_request::Change) -> MirrorStatus];
-    PromoteMirror: Operator changes Once;
-    RejoinMirror: Operator changes Once;
+    PromoteMirror: Operator changes Once,
+        plans[dry_run];
+    RejoinMirror: Operator changes Once,
+        plans[dry_run];
     /// Deletes this site's side of a mirror, with its points. Only the primary needs no `force`.
     DeleteMirror: Operator changes Once,
         sdk[delete_mirror(name: &str, force: bool)];
@@ -311,6 +318,7 @@ cluster! {
         sdk[list_missing(name: &str, offset: u64) -> ListMissingReply];
     /// Lets a volume, bucket or file system go on without the blocks that it has lost. Needs feature level 6.
     AcceptLoss: Tenant changes Repeatable, needs GUARDS "losses can be accepted",
+        plans[dry_run],
         tenant(checked) -> whole,
         sdk[accept_loss(request) -> AcceptLossReply];
     /// Like [`Self::back_up_state`]. The request says whether `health` should expect further calls.
@@ -321,6 +329,7 @@ cluster! {
         sdk[set_voting(node: &str, voting: Voting)];
     /// Starts or ends the maintenance of a node.
     SetMaintenance: Operator changes Repeatable,
+        plans[dry_run],
         sdk[set_maintenance(request) -> NodePlan];
     /// Returns the effects of stopping a node. The plan has a refusal unless the cluster surely goes on.
     PlanStop: Viewer other Read,
@@ -328,11 +337,13 @@ cluster! {
     CheckNetwork: Viewer other Read, needs GUARDS "the network can be checked";
     /// Starts or cancels the removal of a node.
     RemoveNode: Operator changes Repeatable,
+        plans[dry_run],
         sdk[remove_node(request) -> NodePlan];
     /// Returns what the join of a node would move. Changes nothing.
     PlanJoin: Viewer other Repeatable,
         sdk[plan_join(request) -> NodePlan];
-    ChangeDevice: Operator changes Once, needs DEVICE_CHANGES "devices can be changed while their node runs";
+    ChangeDevice: Operator changes Once, needs DEVICE_CHANGES "devices can be changed while their node runs",
+        plans[change.as_ref().is_some_and(Change::is_dry_run)];
     ChangeSettings: Operator changes Repeatable,
         sdk[change_settings(request) -> ClusterSettings];
     /// Raises the feature level. Returns the new level.
@@ -358,7 +369,8 @@ cluster! {
         sdk[audit(request) -> ListAuditReply];
     GetAuthority: Anyone other Read,
         tenant() -> whole;
-    SecureCluster: Operator changes Repeatable, needs SECURITY "the cluster can be made secure";
+    SecureCluster: Operator changes Repeatable, needs SECURITY "the cluster can be made secure",
+        plans[dry_run];
     GetPass: Operator other Read;
     /// Replaces the authority. Earlier credentials stay valid, and tokens end.
     RotateAuthority: Operator changes Once,

@@ -4,11 +4,13 @@
 //! A step is first tried on a copy of the state. A refusal is recorded once, and does not fill Raft's log.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+use xsan_control_core::state::command::Command;
 use xsan_control_core::state::mirrors::{bounded, check_summary};
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_raft::clock::unix_ms;
@@ -18,11 +20,11 @@ use xsan_protocol::proto::change_roster::Change;
 use xsan_protocol::proto::mirror_command::{Hear, Step};
 use xsan_protocol::proto::{Mirror, MirrorRole, ReadMirrorsReply, Site, backup_command};
 
-use super::{commit, try_step};
+use super::{command, commit, try_step};
 use crate::error::ApiError;
 use crate::observe::fan_out;
 use crate::peers::link::PeerLink;
-use crate::{Context, backup_schedules, security};
+use crate::{Context, backup_schedules};
 
 /// Steps that depend on the time are at most this late.
 const TICK: Duration = Duration::from_millis(500);
@@ -70,7 +72,7 @@ pub async fn run(context: &Context) {
 async fn keep_hearing(context: Context, peer: String) {
     let mut link = PeerLink::new(&context);
     loop {
-        if let Err(error) = hear(&context, &mut link, &peer).await {
+        if let Err(error) = hear(&context, &mut link, &peer, &mut context.handle.state()).await {
             tracing::debug!("the mirrors with peer {peer} are not up to date: {error}");
         }
         let is_urgent = |mirror: &Mirror| {
@@ -84,29 +86,36 @@ async fn keep_hearing(context: Context, peer: String) {
 }
 
 /// Asks a peer, and commits its answer or its silence. Any node may do that at any time.
-pub async fn hear(context: &Context, link: &mut PeerLink, peer: &str) -> Result<ReadMirrorsReply, ApiError> {
+///
+/// `state` shows the answer afterwards. In a dry run, it is a copy.
+pub async fn hear(
+    context: &Context,
+    link: &mut PeerLink,
+    peer: &str,
+    state: &mut Arc<ClusterState>,
+) -> Result<ReadMirrorsReply, ApiError> {
     let before = context.handle.state();
     let site = before.peer(peer)?;
     let answer = link.read(site).await;
+    *state = context.handle.state();
     let mut problems = BTreeMap::new();
     if let Ok(reply) = &answer {
         if reply.nodes != site.nodes {
             let change = Change::SetPeerNodes(Site { nodes: reply.nodes.clone(), ..site.clone() });
-            let command = xsan_control_runtime::security::command(change.clone());
+            let command = xsan_control_runtime::security::command(change);
             if !(*before).clone().apply(&command).1.is_empty() {
-                security::change(context, change).await?;
+                record(context, state, command).await?;
             }
         }
         for summary in &reply.mirrors {
-            let state = context.handle.state();
             let own = state.mirror_with(summary.id);
             if own.is_some_and(|own| own.seen.as_ref() == Some(summary) && own.link_problem.is_empty()) {
                 continue;
             }
             let step = Step::Hear(Hear { peer: peer.to_owned(), summary: Some(summary.clone()) });
             let tried = check_summary(summary).map_err(ApiError::from);
-            match tried.and_then(|()| try_step(context, &state, (summary.id, 0), step.clone())) {
-                Ok(true) => drop(commit(context, (summary.id, 0), step).await?),
+            match tried.and_then(|()| try_step(context, state, (summary.id, 0), step.clone())) {
+                Ok(true) => record(context, state, command(context, (summary.id, 0), step)).await?,
                 Ok(false) => {}
                 Err(error) => {
                     xsan_common::warn_limited!("a mirror of peer {peer} is refused: {error}");
@@ -126,10 +135,20 @@ pub async fn hear(context: &Context, link: &mut PeerLink, peer: &str) -> Result<
             Ok(_) => format!("peer {peer} no longer has this mirror; delete it, and create it again"),
         };
         if bounded(&problem) != mirror.link_problem {
-            commit(context, (mirror.id, 0), Step::SetLinkProblem(problem)).await?;
+            record(context, state, command(context, (mirror.id, 0), Step::SetLinkProblem(problem))).await?;
         }
     }
     answer
+}
+
+async fn record(context: &Context, state: &mut Arc<ClusterState>, command: Command) -> Result<(), ApiError> {
+    if context.handle.is_trial() {
+        *state = Arc::new(state.tried(&command).map_err(ApiError::Refused)?.0);
+    } else {
+        context.handle.propose_and_apply(command).await?;
+        *state = context.handle.state();
+    }
+    Ok(())
 }
 
 /// The nodes whose xsan-meta can work. `None`: this leader does not know yet which nodes are up.

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the peer is stopped only after a trial has shown that this site can take over.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -35,15 +36,18 @@ fn volumes(mirror: &Mirror) -> Vec<u32> {
     mirror.members.iter().flat_map(|member| member.volumes.clone()).collect()
 }
 
-/// Commits the peer's present summary of a mirror, and returns it.
+/// Returns the peer's present summary of a mirror, and a state that shows it.
 async fn hear_about(
     context: &Context,
     link: &mut PeerLink,
     mirror: &Mirror,
-) -> Result<MirrorSummary, ApiError> {
-    let summary =
-        hear(context, link, &mirror.peer).await?.mirrors.into_iter().find(|one| one.id == mirror.id);
-    summary.ok_or_else(|| refused(mirror, format!("peer {} does not have it", mirror.peer)))
+) -> (Result<MirrorSummary, ApiError>, Arc<ClusterState>) {
+    let mut state = context.handle.state();
+    let summary = hear(context, link, &mirror.peer, &mut state).await.and_then(|reply| {
+        let summary = reply.mirrors.into_iter().find(|one| one.id == mirror.id);
+        summary.ok_or_else(|| refused(mirror, format!("peer {} does not have it", mirror.peer)))
+    });
+    (summary, state)
 }
 
 /// Stops this site for its peer. A forced demotion returns once no write of its clients is carried out.
@@ -85,8 +89,7 @@ pub async fn promote(
             "a planned failover uses the last point; --point needs --force".to_owned(),
         ));
     }
-    let heard = hear_about(context, &mut link, mirror).await;
-    let state = context.handle.state();
+    let (heard, state) = hear_about(context, &mut link, mirror).await;
     let mirror = state.mirror(&request.name)?;
     let mut reply = PromoteMirrorReply::default();
     if mirror.role() == MirrorRole::Primary {
@@ -101,9 +104,10 @@ pub async fn promote(
     } else if request.force {
         reply = force(context, &mut link, &state, mirror, heard, &request).await?;
     } else {
-        hand_over(context, &mut link, &state, mirror, &heard?, request.dry_run).await?;
+        hand_over(context, &mut link, &state, mirror, &heard?).await?;
     }
-    Ok(PromoteMirrorReply { mirror: Some(status_of(&context.handle.state(), &request.name)?), ..reply })
+    let state = if context.handle.is_trial() { state } else { context.handle.state() };
+    Ok(PromoteMirrorReply { mirror: Some(status_of(&state, &request.name)?), ..reply })
 }
 
 /// Begins a planned failover to this site, or ends one away from it.
@@ -113,7 +117,6 @@ async fn hand_over(
     state: &ClusterState,
     mirror: &Mirror,
     seen: &MirrorSummary,
-    is_dry: bool,
 ) -> Result<(), ApiError> {
     let peer = &mirror.peer;
     let problem = match (mirror.role(), seen.role()) {
@@ -140,16 +143,16 @@ async fn hand_over(
     };
     if !problem.is_empty() {
         return Err(refused(mirror, problem));
-    } else if is_dry {
+    } else if context.handle.is_trial() {
         return Ok(());
     }
-    link.demote(state.peer(peer)?, DemoteMirrorRequest { id: mirror.id, term: mirror.term, force: false })
-        .await?;
+    let demote = DemoteMirrorRequest { id: mirror.id, term: mirror.term, force: false };
+    link.demote(context.handle.for_real().await, state.peer(peer)?, demote).await?;
     if mirror.role() == MirrorRole::Standby {
         commit(context, (mirror.id, mirror.term), Step::AwaitPromotion(true)).await?;
     }
     // The leader hears the peer too.
-    let _ = hear(context, link, peer).await;
+    let _ = hear(context, link, peer, &mut context.handle.state()).await;
     Ok(())
 }
 
@@ -169,14 +172,14 @@ async fn force(
         _ => {}
     }
     let stopped = match heard {
-        Ok(seen) if !request.dry_run => {
+        Ok(seen) if !context.handle.is_trial() => {
             force.peer_term = seen.term;
             let demote = DemoteMirrorRequest { id: mirror.id, term: seen.term, force: true };
-            link.demote(state.peer(&mirror.peer)?, demote).await
+            link.demote(context.handle.for_real().await, state.peer(&mirror.peer)?, demote).await
         }
         heard => heard,
     };
-    if !request.dry_run {
+    if !context.handle.is_trial() {
         // A standby that has yielded names the term in which this site may already serve again.
         let term = context.handle.state().mirror_with(mirror.id).map_or(0, |now| now.term);
         commit_when_idle(context, (mirror.id, term), Step::ForcePromotion(force)).await?;
@@ -190,8 +193,8 @@ async fn force(
 
 pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<RejoinMirrorReply, ApiError> {
     let (name, state) = (&request.name, newest(context).await);
-    hear_about(context, &mut PeerLink::new(context), state.mirror(name)?).await?;
-    let state = context.handle.state();
+    let (heard, state) = hear_about(context, &mut PeerLink::new(context), state.mirror(name)?).await;
+    heard?;
     let mirror = state.mirror(name)?;
     let common = state.common_point(mirror).map(|common| point(&state, common, unix_ms()));
     let members = volumes(mirror);
@@ -200,7 +203,7 @@ pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<R
     let locked_stores = Vec::from_iter(
         locked.filter(|_| mirror.role() == MirrorRole::Diverged).map(|store| store.name.clone()),
     );
-    if request.dry_run {
+    if context.handle.is_trial() {
         try_step(context, &state, (mirror.id, mirror.term), Step::Rejoin(true))?;
         return Ok(RejoinMirrorReply { mirror: Some(status_of(&state, name)?), common, locked_stores });
     }

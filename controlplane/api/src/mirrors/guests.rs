@@ -8,7 +8,6 @@ use tokio::time::sleep;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::StateError;
 use xsan_control_guests::libvirt;
-use xsan_control_guests::messages::Request;
 use xsan_protocol::checksum::crc64;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;
@@ -34,8 +33,7 @@ pub async fn expand(
     let (mut add, mut left_out) = (Add::default(), Vec::new());
     for name in std::mem::take(&mut selection.guests) {
         let guest = find_guest(&name, true).await?;
-        let xml: String =
-            libvirt::call(Request::Definition { guest: guest.uuid.clone() }).await.map_err(failed(&name))?;
+        let xml: String = libvirt::definition(&guest.uuid).await.map_err(failed(&name))?;
         let state = context.handle.state();
         let mut uses = context.guests.paths().uses(state.map(), &guest);
         uses.retain(|one| one.volume.snapshot_of.is_none());

@@ -46,7 +46,9 @@ fn has_applied_all(context: &Context) -> bool {
 
 async fn ask(context: &Context, peer: String) {
     let mut link = PeerLink::new(context);
-    while hear(context, &mut link, &peer).await.is_err() && context.handle.state().peer(&peer).is_ok() {
+    while hear(context, &mut link, &peer, &mut context.handle.state()).await.is_err()
+        && context.handle.state().peer(&peer).is_ok()
+    {
         sleep(ASK_INTERVAL).await;
     }
     context.asked_peers.add(&peer);

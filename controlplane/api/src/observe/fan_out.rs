@@ -8,16 +8,16 @@ use xsan_control_core::placement::space::Shortage;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::{FLUSH_WAIT, GATHER_WAIT};
 use xsan_control_guests::libvirt;
-use xsan_control_guests::messages::{Guest, Request};
 use xsan_control_raft::clock::unix_ms;
-use xsan_control_raft::peer::{addressed_to, answer_in_time, client};
+use xsan_control_raft::peer::ANSWER_WAIT;
+use xsan_control_runtime::data_process::Question;
 use xsan_control_runtime::events::EVENTS_MAX;
+use xsan_protocol::calls;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{BlockIndex, NodeId, VolumeId};
 use xsan_protocol::limits::{AUDIT_RECORDS_DEFAULT, AUDIT_RECORDS_MAX};
 use xsan_protocol::map::{Group, Member, Node, Volume};
 use xsan_protocol::proto;
-use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::link_message::Body;
 
 use super::survey::Survey;
@@ -72,8 +72,8 @@ pub async fn catch_up(context: &Context) -> Option<Arc<ClusterState>> {
     if leader == context.handle.node() {
         return context.handle.leadership().map(|_| context.handle.state());
     }
-    let mut client = ClusterClient::new(context.channels.to(&address).ok()?);
-    let version = answer_in_time(client.get_map(proto::GetMapRequest { only_nodes: true })).await?.version;
+    let map = context.nodes.ask_at::<calls::GetMap>(&address, proto::GetMapRequest { only_nodes: true });
+    let version = tokio::time::timeout(ANSWER_WAIT, map).await.ok()?.ok()?.version;
     let mut state = context.handle.watch_state();
     let reached = state.wait_for(|state| state.version().0 >= version);
     Some(Arc::clone(&*tokio::time::timeout(GATHER_WAIT, reached).await.ok()?.ok()?))
@@ -84,7 +84,7 @@ pub async fn local_perf(
     context: &Context,
     request: proto::PerfStatsRequest,
 ) -> Option<proto::PerfStatsReply> {
-    match context.link.request(Body::PerfStatsRequest(request), GATHER_WAIT).await {
+    match context.link.ask(Question::Perf(request), GATHER_WAIT).await {
         Ok(Body::PerfStats(mut reply)) => {
             reply
                 .nodes
@@ -98,7 +98,7 @@ pub async fn local_perf(
 
 /// Returns where this node's data process stores a block, or `None` if it does not answer.
 pub async fn local_block(context: &Context, query: proto::BlockQuery) -> Option<proto::BlockReplica> {
-    match context.link.request(Body::BlockQuery(query), GATHER_WAIT).await {
+    match context.link.ask(Question::Block(query), GATHER_WAIT).await {
         Ok(Body::BlockReplica(replica)) => Some(replica),
         _ => None,
     }
@@ -106,7 +106,7 @@ pub async fn local_block(context: &Context, query: proto::BlockQuery) -> Option<
 
 /// Lets this node's data process flush a volume. Returns `None` if it does not succeed in time.
 pub async fn local_flush(context: &Context, request: proto::FlushRequest) -> Option<proto::FlushReply> {
-    match context.link.request(Body::FlushRequest(request), FLUSH_WAIT / 2).await {
+    match context.link.ask(Question::Flush(request), FLUSH_WAIT / 2).await {
         Ok(Body::FlushReply(reply)) => Some(reply),
         _ => None,
     }
@@ -122,9 +122,7 @@ pub async fn flush(context: &Context, volume: VolumeId) -> bool {
             return true;
         }
         for node in others {
-            if let Some(mut client) = client(&context.channels, node)
-                && answer_in_time(client.local_flush(addressed_to(node, request))).await.is_some()
-            {
+            if context.nodes.ask::<calls::LocalFlush>(node, request).await.is_some() {
                 return true;
             }
         }
@@ -137,8 +135,7 @@ pub async fn status(context: &Context, node: &Node) -> Option<proto::LocalStatus
     if node.id == context.handle.node() {
         return Some(local_status(context));
     }
-    let mut client = client(&context.channels, node)?;
-    answer_in_time(client.local_status(addressed_to(node, proto::LocalStatusRequest::default()))).await
+    context.nodes.ask::<calls::LocalStatus>(node, proto::LocalStatusRequest::default()).await
 }
 
 /// Returns those of these nodes that this one could not lead: they do not answer it, or their heartbeats do not arrive.
@@ -158,8 +155,7 @@ pub async fn unreached(context: &Context, voter: &Node, tries: Vec<u32>) -> Opti
     if voter.id == context.handle.node() {
         return Some(local_unreached(context, &tries).await);
     }
-    let request = addressed_to(voter, proto::LocalStatusRequest { tries });
-    Some(answer_in_time(client(&context.channels, voter)?.local_status(request)).await?.unreached)
+    Some(context.nodes.ask::<calls::LocalStatus>(voter, proto::LocalStatusRequest { tries }).await?.unreached)
 }
 
 /// Returns the events of all present nodes, sorted by time. Each event has the time of its node's clock.
@@ -169,8 +165,7 @@ pub async fn events(context: &Context) -> proto::ListEventsReply {
         if node.id == context.handle.node() {
             return Some(local_events(context));
         }
-        let mut client = client(&context.channels, node)?;
-        answer_in_time(client.local_events(addressed_to(node, proto::ListEventsRequest {}))).await
+        context.nodes.ask::<calls::LocalEvents>(node, proto::ListEventsRequest {}).await
     };
     let nodes = || state.map().nodes.values();
     let replies = join_all(nodes().map(ask)).await;
@@ -213,7 +208,7 @@ pub async fn audit(context: &Context, request: proto::ListAuditRequest) -> proto
         if node.id == context.handle.node() {
             return local_audit(context, request).await.ok();
         }
-        answer_in_time(client(&context.channels, node)?.local_audit(addressed_to(node, request))).await
+        context.nodes.ask::<calls::LocalAudit>(node, request).await
     };
     let (nodes, mut all) = (|| state.map().nodes.values(), proto::ListAuditReply::default());
     for (node, reply) in nodes().zip(join_all(nodes().map(ask)).await) {
@@ -243,14 +238,14 @@ pub async fn rosters(context: &Context, state: &ClusterState) -> Vec<Option<prot
         if node.id == context.handle.node() {
             return Some(local_roster(context, request.version).await);
         }
-        answer_in_time(client(&context.channels, node)?.local_roster(addressed_to(node, request))).await
+        context.nodes.ask::<calls::LocalRoster>(node, request).await
     };
     join_all(state.map().nodes.values().map(ask)).await
 }
 
 /// Lists the guests on this host that use volumes.
 pub async fn local_guests(context: &Context) -> proto::ListGuestsReply {
-    let listed = libvirt::call::<Vec<Guest>>(Request::List).await;
+    let listed = libvirt::list().await;
     let (state, paths) = (context.handle.state(), context.guests.paths());
     let node = state.node_name(context.handle.node());
     let guests = match listed {
@@ -278,8 +273,7 @@ pub async fn guests(context: &Context, wait: Duration) -> proto::ListGuestsReply
         if node.id == context.handle.node() {
             return tokio::time::timeout(wait, local_guests(context)).await.ok();
         }
-        let mut client = client(&context.channels, node)?;
-        answer_in_time(client.local_guests(addressed_to(node, proto::ListGuestsRequest {}))).await
+        context.nodes.ask::<calls::LocalGuests>(node, proto::ListGuestsRequest {}).await
     };
     let nodes = || state.map().nodes.values();
     let mut all = proto::ListGuestsReply::default();
@@ -300,7 +294,7 @@ pub async fn local_usage(context: &Context) -> Option<proto::UsageReply> {
     if context.link.feature_level() < FeatureLevel::USAGE_REPORTS {
         return None;
     }
-    match context.link.request(Body::UsageRequest(proto::UsageRequest {}), GATHER_WAIT).await {
+    match context.link.ask(Question::Usage, GATHER_WAIT).await {
         Ok(Body::UsageReply(reply)) => Some(reply),
         _ => None,
     }
@@ -311,8 +305,7 @@ pub async fn usage(context: &Context, node: &Node) -> Option<proto::UsageReply> 
     if node.id == context.handle.node() {
         return local_usage(context).await;
     }
-    let mut client = client(&context.channels, node)?;
-    answer_in_time(client.local_usage(addressed_to(node, proto::UsageRequest {}))).await
+    context.nodes.ask::<calls::LocalUsage>(node, proto::UsageRequest {}).await
 }
 
 /// Returns the events that this node recorded while it led.
@@ -330,12 +323,7 @@ pub async fn perf(
         let reply = if node.id == context.handle.node() {
             local_perf(context, request.clone()).await
         } else {
-            match client(&context.channels, node) {
-                Some(mut client) => {
-                    answer_in_time(client.local_perf(addressed_to(node, request.clone()))).await
-                }
-                None => None,
-            }
+            context.nodes.ask::<calls::LocalPerf>(node, request.clone()).await
         };
         let reachable = reply.is_some();
         let mut first = reply.and_then(|reply| reply.nodes.into_iter().next()).unwrap_or_default();
@@ -392,10 +380,7 @@ async fn replica(
     let node = state.map().nodes.get(&member.node);
     let found = match node {
         Some(node) if node.id == context.handle.node() => local_block(context, query).await,
-        Some(node) => match client(&context.channels, node) {
-            Some(mut client) => answer_in_time(client.local_block(addressed_to(node, query))).await,
-            None => None,
-        },
+        Some(node) => context.nodes.ask::<calls::LocalBlock>(node, query).await,
         None => None,
     };
     let stores = node.and_then(|node| node.data.as_ref()).map_or(&[][..], |data| &data.stores);

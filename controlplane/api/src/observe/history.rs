@@ -13,7 +13,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 use xsan_client::view::load::traffic_between;
 use xsan_control_raft::clock::unix_ms;
-use xsan_control_raft::peer::{addressed_to, answer_in_time, client};
+use xsan_protocol::calls::LocalHistory;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::{self, LoadSample, NodePerf};
 
@@ -169,8 +169,7 @@ pub async fn of_cluster(context: &Context) -> proto::HistoryReply {
         if node.id == context.handle.node() {
             return Some(context.history.report());
         }
-        let request = addressed_to(node, proto::HistoryRequest {});
-        answer_in_time(client(&context.channels, node)?.local_history(request)).await
+        context.nodes.ask::<LocalHistory>(node, proto::HistoryRequest {}).await
     };
     let (nodes, mut all) = (|| state.map().nodes.values(), proto::HistoryReply::default());
     for (node, reply) in nodes().zip(join_all(nodes().map(ask)).await) {

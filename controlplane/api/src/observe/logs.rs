@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::timeout;
 use xsan_common::logging::{Process, file_of};
-use xsan_control_raft::peer::{addressed_to, client};
+use xsan_protocol::calls::LocalLogs;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::{self, LogFile};
 
@@ -30,13 +30,12 @@ pub async fn of_node(context: &Context, node: &Node) -> proto::ReadLogsReply {
     if node.id == context.handle.node() {
         return local(context).await;
     }
-    let ask = async {
-        let request = addressed_to(node, proto::ReadLogsRequest::default());
-        client(&context.channels, node)?.local_logs(request).await.ok()
-    };
     let problems = vec!["the node does not answer, or has an older release".to_owned()];
-    let reply = timeout(2 * JOURNAL_WAIT, ask).await.ok().flatten();
-    reply.map_or(proto::ReadLogsReply { files: Vec::new(), problems }, tonic::Response::into_inner)
+    let reply = context
+        .nodes
+        .ask_within::<LocalLogs>(node, proto::ReadLogsRequest::default(), 2 * JOURNAL_WAIT)
+        .await;
+    reply.unwrap_or(proto::ReadLogsReply { files: Vec::new(), problems })
 }
 
 /// Returns the files of this node.

@@ -41,8 +41,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::runtime::Handle;
 use xsan_control_guests::Guests;
-use xsan_control_raft::channels::Channels;
 use xsan_control_raft::handle::RaftHandle;
+use xsan_control_raft::peer::Nodes;
 use xsan_control_runtime::asked_peers::AskedPeers;
 use xsan_control_runtime::controller::Leader;
 use xsan_control_runtime::data_process::Link;
@@ -60,7 +60,7 @@ pub struct Context {
     pub handle: RaftHandle,
     pub leader: Arc<Leader>,
     pub link: Arc<Link>,
-    pub channels: Channels,
+    pub nodes: Nodes,
     pub default_replica_count: u8,
     pub directories: Directories,
     pub guests: Guests,

@@ -5,18 +5,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use xsan_common::config::size::Size;
 use xsan_common::rates::tenants::GRANTS_VALID_NS;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::META_SILENT_MAX;
-use xsan_control_raft::peer::{addressed_to, client};
+use xsan_control_raft::trial::Real;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Node, Volume};
 use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{LocalQuotasRequest, QuotaGrants, QuotaReports, TenantQuota, TenantQuotaStatus};
+use xsan_protocol::proto::{QuotaGrants, QuotaReports, TenantQuota, TenantQuotaStatus};
 
 use super::Context;
 use super::usage::Usage;
@@ -61,12 +61,12 @@ fn joined(reports: impl Iterator<Item = QuotaReports>) -> QuotaReports {
 }
 
 /// Gives this host's gateways their grants, and returns their reports.
-pub async fn exchange_locally(context: &Context, grants: Option<QuotaGrants>) -> QuotaReports {
+pub async fn exchange_locally(context: &Context, grants: Option<(Real, QuotaGrants)>) -> QuotaReports {
     let mut of_data = None;
-    if let Some(grants) = grants {
+    if let Some((real, grants)) = grants {
         context.quotas.lock().grants = Some((Instant::now(), grants.clone()));
         if let Ok(Body::QuotaReports(report)) =
-            context.link.request(Body::QuotaGrants(grants), ANSWER_WAIT / 2).await
+            context.link.change(real, Body::QuotaGrants(grants), ANSWER_WAIT / 2).await
         {
             of_data = Some(report);
         }
@@ -75,19 +75,16 @@ pub async fn exchange_locally(context: &Context, grants: Option<QuotaGrants>) ->
 }
 
 /// Like `exchange_locally`, with all nodes that answer.
-pub async fn exchange(context: &Context, state: &ClusterState, grants: Option<QuotaGrants>) -> QuotaReports {
+pub async fn exchange(
+    context: &Context,
+    state: &ClusterState,
+    grants: Option<(Real, QuotaGrants)>,
+) -> QuotaReports {
     let ask = async |node: &Node| {
         if node.id == context.handle.node() {
             return Some(exchange_locally(context, grants.clone()).await);
         }
-        let request = addressed_to(node, LocalQuotasRequest { grants: grants.clone() });
-        Some(
-            timeout(ANSWER_WAIT, client(&context.channels, node)?.local_quotas(request))
-                .await
-                .ok()?
-                .ok()?
-                .into_inner(),
-        )
+        context.nodes.exchange_quotas(node, grants.clone(), ANSWER_WAIT).await
     };
     joined(join_all(state.map().nodes.values().map(ask)).await.into_iter().flatten())
 }

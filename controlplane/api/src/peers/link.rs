@@ -12,6 +12,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::mirrors::bounded;
+use xsan_control_raft::trial::Real;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::cluster_client::ClusterClient;
@@ -163,14 +164,24 @@ impl PeerLink {
         }
     }
 
-    pub async fn pair(&mut self, site: &Site, request: PairRequest) -> Result<ReadMirrorsReply, ApiError> {
+    pub async fn pair(
+        &mut self,
+        _: Real,
+        site: &Site,
+        request: PairRequest,
+    ) -> Result<ReadMirrorsReply, ApiError> {
         self.search(site, |mut client| async move { client.get_authority(GetAuthorityRequest {}).await })
             .await?;
         self.change(site, |mut client| async move { client.pair(request).await }).await
     }
 
     /// `read` must have succeeded before.
-    pub async fn demote(&self, site: &Site, request: DemoteMirrorRequest) -> Result<MirrorSummary, ApiError> {
+    pub async fn demote(
+        &self,
+        _: Real,
+        site: &Site,
+        request: DemoteMirrorRequest,
+    ) -> Result<MirrorSummary, ApiError> {
         self.change(site, |mut client| async move { client.demote_mirror(request).await }).await
     }
 

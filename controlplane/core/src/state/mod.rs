@@ -320,6 +320,15 @@ impl ClusterState {
         }
     }
 
+    /// Applies a command to a copy of the state. Returns that copy, and the reply.
+    pub fn tried(&self, command: &Command) -> Result<(Self, Reply), error::Refusal> {
+        let mut after = self.clone();
+        match after.apply(command).0 {
+            Reply::Refused(refusal) => Err(refusal),
+            reply => Ok((after, reply)),
+        }
+    }
+
     fn apply_unchecked(&mut self, command: &Command) -> (Reply, Touched) {
         let mut touched = Touched::default();
         let before = self.clone();

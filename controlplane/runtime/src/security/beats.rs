@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::sync::Notify;
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_control_raft::channels::Channels;
-use xsan_control_raft::peer::addressed_to_id;
+use xsan_control_raft::peer::addressed_to;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::{BeatKey, ErrorDetail};
@@ -102,7 +102,7 @@ impl BeatKeys {
         let (this, entry) = (self.clone(), entry.clone());
         tokio::spawn(async move {
             if let Some(mut client) = client_of(&this.0.channels, &entry) {
-                let own = addressed_to_id(NodeId(node), lock(&this.0.seals).key_for(node));
+                let own = addressed_to(NodeId(node), lock(&this.0.seals).key_for(node));
                 match tokio::time::timeout(GATHER_WAIT, client.get_beat_key(own)).await {
                     Ok(Ok(theirs)) => drop(this.on_key(node, theirs.get_ref())),
                     Ok(Err(status)) if is_removal(&status) => this.on_removed(),

@@ -28,7 +28,12 @@ async fn server(directory: &Path) -> LinkServer {
     let handle = started.await.expect("Raft starts");
     let leader = Arc::new(Leader::new(handle.clone(), EventLog::default()));
     let link = Arc::default();
-    let guests = Guests::new(handle.clone(), Arc::clone(&link), channels.clone(), directory.to_owned());
+    let guests = Guests::new(
+        handle.clone(),
+        Arc::clone(&link),
+        xsan_control_raft::peer::Nodes::new(channels.clone()),
+        directory.to_owned(),
+    );
     let probes = Probes::new(handle.clone(), channels.addresses.clone(), Default::default(), 0);
     LinkServer {
         link,

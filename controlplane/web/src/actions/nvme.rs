@@ -21,7 +21,9 @@ pub(super) async fn add_host(mut action: Action) -> Outcome {
 /// It changes nothing. It is an action because its answer has secrets, and so needs a ticket.
 pub(super) async fn show_host(mut action: Action) -> Outcome {
     let request = proto::GetNvmeHostRequest { name: action.own("name", "NVMe host")?, is_caller: false };
-    Ok(value(ConnectView::of(&change!(action, GetNvmeHost, request))))
+    let host = change!(action, GetNvmeHost, request);
+    action.for_real().await?;
+    Ok(value(ConnectView::of(&host)))
 }
 
 pub(super) async fn delete_host(mut action: Action) -> Outcome {

@@ -11,7 +11,7 @@ use xsan_protocol::proto::{self, AccessKey, MetaProcess};
 use xsan_trust::audit::Begun;
 
 use super::fields::invalid;
-use super::{Action, Outcome, end_dry_run};
+use super::{Action, Outcome};
 use crate::caller::{Caller, Failure, call};
 use crate::transfers::Wanted;
 
@@ -35,7 +35,7 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
         removes_access_policy: false,
     };
     let bucket = action.caller.bucket("ChangeBucket", &request.name).await?;
-    if action.dry_run {
+    if action.is_trial() {
         bucket.usage().await?;
         if request.is_public == Some(true)
             && action.caller.context.handle.state().catalog().blocks_public_access
@@ -45,7 +45,7 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
             return Err(Failure::new(Code::InvalidArgument, format!("bucket {}: {problem}", request.name)));
         }
     }
-    end_dry_run!(action);
+    action.for_real().await?;
     let audited = audit(&action, "ChangeBucket", format!("{request:?}")).await;
     let result = bucket.change(request).await;
     audited.end(result.as_ref().err().map(|error| error.code()));
@@ -56,13 +56,13 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
 pub(super) async fn delete_bucket(mut action: Action) -> Outcome {
     let name = action.fields.text("name")?;
     let bucket = action.caller.bucket("DeleteBucket", &name).await?;
-    if action.dry_run {
+    if action.is_trial() {
         let usage = bucket.usage().await?;
         if usage.object_count + usage.earlier_count > 0 {
             return Err(Failure::new(Code::BucketNotEmpty, format!("bucket {name} has objects or versions")));
         }
     }
-    end_dry_run!(action);
+    action.for_real().await?;
     let audited = audit(&action, "DeleteBucket", format!("name: {name:?}")).await;
     let result = bucket.delete_bucket().await;
     audited.end(result.as_ref().err().map(|error| error.code()));
@@ -78,7 +78,7 @@ pub(super) async fn delete(mut action: Action) -> Outcome {
     {
         return Err(super::identities::replaced("object", &key));
     }
-    end_dry_run!(action);
+    action.for_real().await?;
     bucket.delete(&key, &[]).await?;
     Ok(json!({ "deleted": key }))
 }
@@ -92,7 +92,7 @@ pub(super) async fn download(mut action: Action) -> Outcome {
     };
     // The page cannot show an error of the download itself.
     wanted.open(&action.caller).await?;
-    end_dry_run!(action);
+    action.for_real().await?;
     let grant = action.caller.grants.add(action.caller.peer.clone(), wanted);
     Ok(json!({ "url": format!("/api/download?grant={grant}") }))
 }
@@ -128,7 +128,7 @@ pub(super) async fn share(mut action: Action) -> Outcome {
             .ok()
     });
     let bucket = bucket.ok_or_else(|| Failure::new(Code::ServiceAbsent, "no node serves S3"))?;
-    end_dry_run!(action);
+    action.for_real().await?;
     let request = format!("bucket: {name:?}, key: {key:?}, signer: {signer:?}, expires_ms: {expires_ms}");
     audit(&action, "ShareObject", request).await.end(None);
     let credentials = rusty_s3::Credentials::new(access.access_key, access.secret_key);

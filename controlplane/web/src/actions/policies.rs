@@ -10,7 +10,7 @@ use xsan_protocol::cold::ErasureCode;
 use xsan_protocol::proto::{self, LimitsChange, PolicyChange, PolicyStatus, SnapshotRule, SnapshotRules};
 
 use super::fields::{Fields, invalid};
-use super::{Action, Outcome, change, plan};
+use super::{Action, Outcome, change};
 use crate::caller::Failure;
 
 #[derive(Deserialize)]
@@ -68,11 +68,11 @@ pub(super) async fn create(mut action: Action) -> Outcome {
 
 pub(super) async fn set(mut action: Action) -> Outcome {
     let wanted = read(&mut action.fields)?;
-    let reply = if action.dry_run {
-        plan!(action, PlanPolicyChange, wanted)
+    let reply = if action.is_trial() {
+        change!(action, PlanPolicyChange, wanted)
     } else {
         let request = proto::ApplyPolicyChangeRequest { change: Some(wanted), delete_snapshots: Vec::new() };
-        plan!(action, ApplyPolicyChange, request)
+        change!(action, ApplyPolicyChange, request)
     };
     let after = PolicyStatus { policy: reply.after, ..reply.before.unwrap_or_default() };
     Ok(value(RescheduledView::of(PlanView::of(&after, &reply.moves), &reply.snapshots)))

@@ -7,7 +7,7 @@ use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::{self, BackupScheduleName, ListBackupSchedulesReply};
 
 use super::fields::Fields;
-use super::{Action, Outcome, change, plan};
+use super::{Action, Outcome, change};
 use crate::caller::Failure;
 
 /// The defaults of `xsan-cli backup schedule create`.
@@ -115,9 +115,9 @@ pub(super) async fn sync_mirror(action: Action) -> Outcome {
 }
 
 pub(super) async fn promote_mirror(mut action: Action) -> Outcome {
-    let (name, dry_run) = (action.fields.text("name")?, action.dry_run);
+    let (name, dry_run) = (action.fields.text("name")?, action.is_trial());
     let request = proto::PromoteMirrorRequest { name, dry_run, ..Default::default() };
-    let reply = plan!(action, PromoteMirror, request);
+    let reply = change!(action, PromoteMirror, request);
     Ok(json!({
         "mirror": reply.mirror.as_ref().map(MirrorView::of),
         "peer_problem": Some(&reply.peer_problem).filter(|problem| !problem.is_empty()),

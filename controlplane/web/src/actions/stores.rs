@@ -8,7 +8,7 @@ use xsan_client::view::value;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, FileSnapshotName, StoreKind};
 
-use super::{Action, Outcome, change, plan};
+use super::{Action, Outcome, change};
 use crate::caller::Failure;
 
 pub(super) async fn create_bucket(mut action: Action) -> Outcome {
@@ -24,10 +24,10 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         name: action.fields.text("name")?,
         policy: action.fields.text("policy")?,
         related: action.fields.flag("related")?,
-        dry_run: action.dry_run,
+        dry_run: action.is_trial(),
         delete_snapshots: Vec::new(),
     };
-    let reply = plan!(action, SetStorePolicy, request);
+    let reply = change!(action, SetStorePolicy, request);
     let store = reply.store.unwrap_or_default();
     Ok(value(RescheduledView::of(PlanView::of(ObjectStoreView::of(&store), &reply.moves), &reply.snapshots)))
 }

@@ -11,7 +11,7 @@ use xsan_rpc::Credentials;
 use xsan_trust::Key;
 
 use super::fields::invalid;
-use super::{Action, Outcome, change, objects, plan};
+use super::{Action, Outcome, change, objects};
 use crate::caller::Failure;
 
 /// The node makes the user's private key, and keeps no copy of it.
@@ -63,9 +63,9 @@ pub(super) async fn set_quota(mut action: Action) -> Outcome {
         names_max: action.fields.optional("names")?,
         iops_max: action.fields.optional("iops_max")?,
         rate_max: action.fields.limit_bytes("rate_max")?,
-        dry_run: action.dry_run,
+        dry_run: action.is_trial(),
     };
-    Ok(value(TenantQuotaView::of(&plan!(action, SetTenantQuota, request))))
+    Ok(value(TenantQuotaView::of(&change!(action, SetTenantQuota, request))))
 }
 
 pub(super) async fn delete_quota(mut action: Action) -> Outcome {

@@ -6,7 +6,7 @@ use xsan_client::view::value;
 use xsan_client::view::volume::{InfoView, PlanView};
 use xsan_protocol::proto;
 
-use super::{Action, Outcome, change, plan, policies};
+use super::{Action, Outcome, change, policies};
 
 fn changed(volume: &proto::Volume) -> Outcome {
     Ok(value(InfoView::of_changed(volume)))
@@ -42,10 +42,10 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         name: action.own("name", "volume")?,
         policy: action.fields.or_default("policy")?,
         related: action.fields.flag("related")?,
-        dry_run: action.dry_run,
+        dry_run: action.is_trial(),
         delete_snapshots: Vec::new(),
     };
-    let reply = plan!(action, SetVolumePolicy, request);
+    let reply = change!(action, SetVolumePolicy, request);
     let plan = PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref());
     Ok(value(RescheduledView::of(plan, &reply.snapshots)))
 }
