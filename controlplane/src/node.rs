@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::net::UdpSocket;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
@@ -363,8 +364,8 @@ impl ControlNode {
         let split = settings.split(&context);
         serve(settings, raft_runtime, sockets.tcp, (&context, &channels), split.clone(), stopped);
         let mut tasks = JoinSet::new();
-        tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()));
-        tasks.spawn(host::watch(log, settings.election_timeout, context.problems.clone()));
+        tasks.spawn(split.watch([left_behind, settings.peers.clone()].concat()).boxed());
+        tasks.spawn(host::watch(log, settings.election_timeout, context.problems.clone()).boxed());
         let heartbeats = Heartbeats {
             socket,
             probes: context.probes.clone(),
@@ -380,15 +381,16 @@ impl ControlNode {
         };
         spawn_tasks(settings, raft_runtime, &mut tasks, &heartbeats, (&context, &channels), record)?;
         let registered = settings.add_node(identity.instance, &context.security.trust.view());
-        tasks.spawn(keep_registered(handle.clone(), registered));
+        tasks.spawn(keep_registered(handle.clone(), registered).boxed());
         context.guests.spawn(&mut tasks);
         let socket = settings.data_dir.join(META_SOCKET);
         let listener = bind(&socket).map_err(|source| NodeError::Storage { path: socket, source })?;
-        tasks.spawn(meta::serve(listener, context.clone()));
-        tasks
-            .spawn(context.meta.clone().keep_registered(handle.clone(), settings.data_dir.join(WAKE_SOCKET)));
+        tasks.spawn(meta::serve(listener, context.clone()).boxed());
+        tasks.spawn(
+            context.meta.clone().keep_registered(handle.clone(), settings.data_dir.join(WAKE_SOCKET)).boxed(),
+        );
         if let Some(path) = &settings.local_api {
-            tasks.spawn(local::serve(path.clone(), context.clone()));
+            tasks.spawn(local::serve(path.clone(), context.clone()).boxed());
         }
         Ok((handle, tasks, stop, context, heartbeats))
     }
@@ -579,14 +581,16 @@ fn spawn_tasks(
     let leader = Arc::clone(&context.leader);
     tasks.spawn_on(async move { leader.watch_elections().await }, raft_runtime);
     let leader = Arc::clone(&context.leader);
-    tasks.spawn(async move { leader.keep_standing().await });
-    tasks.spawn(context.probes.clone().run(
-        Arc::clone(&context.leader),
-        Arc::clone(&context.link),
-        context.meta.clone(),
-    ));
-    tasks.spawn(keep_client_addresses(context.handle.clone(), settings.client_ips.clone()));
-    tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run());
+    tasks.spawn(async move { leader.keep_standing().await }.boxed());
+    tasks.spawn(
+        context
+            .probes
+            .clone()
+            .run(Arc::clone(&context.leader), Arc::clone(&context.link), context.meta.clone())
+            .boxed(),
+    );
+    tasks.spawn(keep_client_addresses(context.handle.clone(), settings.client_ips.clone()).boxed());
+    tasks.spawn(Controller::new(context.handle.clone(), Arc::clone(&context.leader)).run().boxed());
     let address = settings.own_address(channels);
     let mut peers = settings.peers.clone();
     if let Startup::Join { address } = settings.startup
@@ -595,23 +599,23 @@ fn spawn_tasks(
         peers.push(address.to_string());
     }
     tasks.spawn_on(address.keep(context.handle.clone(), peers), raft_runtime);
-    tasks.spawn(context.security.clone().keep());
-    tasks.spawn(context.security.clone().end_isolation());
-    tasks.spawn(confirm_roster(context.clone()));
+    tasks.spawn(context.security.clone().keep().boxed());
+    tasks.spawn(context.security.clone().end_isolation().boxed());
+    tasks.spawn(confirm_roster(context.clone()).boxed());
     if let Some(command) = settings.smart_command.clone() {
         let own = context.clone();
         let on_failing = move |disk: &_| xsan_control_api::observe::devices::record_failing(&own, disk);
-        tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link), on_failing));
+        tasks.spawn(context.smart.clone().watch(command, Arc::clone(&context.link), on_failing).boxed());
     }
-    tasks.spawn(Progress::watch(context.clone()));
-    tasks.spawn(xsan_control_api::observe::returns::record(context.clone()));
-    tasks.spawn(History::keep(context.clone()));
-    tasks.spawn(schedule::run(context.clone()));
-    tasks.spawn(mirrors::run(context.clone()));
-    tasks.spawn(xsan_control_api::quotas::run(context.clone()));
-    tasks.spawn(xsan_control_web::serve(settings.all_ips(), settings.web.clone(), context.clone()));
-    tasks.spawn(Controller::watch_voters(context.handle.clone()));
-    tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run());
+    tasks.spawn(Progress::watch(context.clone()).boxed());
+    tasks.spawn(xsan_control_api::observe::returns::record(context.clone()).boxed());
+    tasks.spawn(History::keep(context.clone()).boxed());
+    tasks.spawn(schedule::run(context.clone()).boxed());
+    tasks.spawn(mirrors::run(context.clone()).boxed());
+    tasks.spawn(xsan_control_api::quotas::run(context.clone()).boxed());
+    tasks.spawn(xsan_control_web::serve(settings.all_ips(), settings.web.clone(), context.clone()).boxed());
+    tasks.spawn(Controller::watch_voters(context.handle.clone()).boxed());
+    tasks.spawn(Scrubs::new(context.handle.clone(), Arc::clone(&context.link)).run().boxed());
     let path = settings.data_dir.join("link.sock");
     let listener = bind(&path).map_err(|source| NodeError::Storage { path, source })?;
     let counting = context.clone();
@@ -630,11 +634,11 @@ fn spawn_tasks(
         }),
     };
     if settings.established {
-        tasks.spawn(record.clone().confirm(context.handle.clone(), channels.clone()));
+        tasks.spawn(record.clone().confirm(context.handle.clone(), channels.clone()).boxed());
     }
-    tasks.spawn(server.clone().report_slow());
-    tasks.spawn(server.clone().report_space());
-    tasks.spawn(server.run(listener));
+    tasks.spawn(server.clone().report_slow().boxed());
+    tasks.spawn(server.clone().report_space().boxed());
+    tasks.spawn(server.run(listener).boxed());
     Ok(())
 }
 

@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -80,14 +81,14 @@ impl Guests {
     /// Starts the tasks that follow the guests.
     pub fn spawn(&self, tasks: &mut JoinSet<()>) {
         // The processes of guests are recognised without libvirt, too.
-        tasks.spawn(self.clone().keep_holds());
+        tasks.spawn(self.clone().keep_holds().boxed());
         if libvirt::is_installed() {
-            tasks.spawn(self.clone().watch_libvirt());
-            tasks.spawn(self.clone().resume_paused());
-            tasks.spawn(self.clone().follow_sizes());
-            tasks.spawn(self.clone().thaw_abandoned());
-            tasks.spawn(self.clone().keep_pools());
-            tasks.spawn(self.clone().check_disks());
+            tasks.spawn(self.clone().watch_libvirt().boxed());
+            tasks.spawn(self.clone().resume_paused().boxed());
+            tasks.spawn(self.clone().follow_sizes().boxed());
+            tasks.spawn(self.clone().thaw_abandoned().boxed());
+            tasks.spawn(self.clone().keep_pools().boxed());
+            tasks.spawn(self.clone().check_disks().boxed());
         }
     }
 

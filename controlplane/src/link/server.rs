@@ -15,6 +15,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::io::BufReader;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
@@ -143,7 +144,7 @@ impl LinkServer {
         )?;
         tracing::info!(pid, %incarnation, "data process linked");
         let (attachments, reports) = (Attachments::default(), Reports::default());
-        tokio::spawn(self.clone().watch_death(watch, incarnation));
+        tokio::spawn(self.clone().watch_death(watch, incarnation).boxed());
         let result = tokio::select! {
             result = self.read(reader, outbound, incarnation, &attachments, &reports) => result,
             result = self.write(writer, queued, highest) => result.map_err(ConnectionError::from),
@@ -397,7 +398,7 @@ impl LinkServer {
         }
         let Some((process, _)) = self.link.process().filter(|_| !failed.is_empty()) else { return };
         for store in failed {
-            tokio::spawn(self.clone().report_failed_store(process.incarnation, store));
+            tokio::spawn(self.clone().report_failed_store(process.incarnation, store).boxed());
         }
     }
 
@@ -510,7 +511,7 @@ impl LinkServer {
         let (mut proposals, this) =
             (Vec::from_iter(message.proposals.extract_if(.., needs_probe)), self.clone());
         if !message.proposals.is_empty() {
-            tokio::spawn(self.clone().forward(message));
+            tokio::spawn(self.clone().forward(message).boxed());
         }
         if !proposals.is_empty() {
             tokio::spawn(async move {

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
+use futures::FutureExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -114,7 +115,7 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         Gateway::new(place, link.clone(), Some(Arc::clone(&host) as _), Arc::new(NbdSocket(nbd_socket)));
     let process = watch::Sender::new(MetaProcess { node, run, ..MetaProcess::default() });
     let surroundings = Surroundings::new(&config, &guard.trust)?;
-    tokio::spawn(xsan_workers::follow(surroundings.clone(), run));
+    tokio::spawn(xsan_workers::follow(surroundings.clone(), run).boxed());
     let parts = Parts {
         surroundings,
         config,
@@ -123,11 +124,11 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         process: process.clone(),
         problems: problems.clone(),
     };
-    tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)));
-    tokio::spawn(parts.serve_s3());
-    tokio::spawn(quotas::count_buckets(gateway.clone(), node));
-    tokio::spawn(host.follow_catalog(gateway.clone()));
-    let reports = tokio::spawn(keep_reporting(link.clone(), process.subscribe(), problems));
+    tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)).boxed());
+    tokio::spawn(parts.serve_s3().boxed());
+    tokio::spawn(quotas::count_buckets(gateway.clone(), node).boxed());
+    tokio::spawn(host.follow_catalog(gateway.clone()).boxed());
+    let reports = tokio::spawn(keep_reporting(link.clone(), process.subscribe(), problems).boxed());
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
+use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use xsan_client::DiskError;
@@ -221,12 +222,12 @@ impl Driver {
         service.begin(&store)?;
         service.set_level(surroundings.link.level());
         if store.kind() == StoreKind::Objects {
-            runtime.spawn(follow_clocks(surroundings.link.clone(), store.clone(), events.clone()));
+            runtime.spawn(follow_clocks(surroundings.link.clone(), store.clone(), events.clone()).boxed());
         }
         if store.is_snapshot() {
             volume.on_snapshot();
         }
-        runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL));
+        runtime.spawn(Arc::clone(&volume).keep_provisioned(PROVISION_INTERVAL).boxed());
         Ok((Self { store: store.id, surroundings, runtime, events, stats, volume, database }, service))
     }
 
@@ -297,7 +298,7 @@ impl Driver {
                 if let Some(store) = link.catalog().store(store).filter(|_| !ending.mount_point.is_empty()) {
                     let (link, event) = (link.clone(), fenced_mount(store, ending));
                     // The log has the warning in any case.
-                    self.runtime.spawn(async move { link.record_event(event).await });
+                    self.runtime.spawn(async move { link.record_event(event).await }.boxed());
                 }
                 self.spawn(async move {
                     while link.fence(store, node).await.is_err() {

@@ -20,6 +20,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
     ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use futures::FutureExt;
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, NAME_BYTES_MAX, PAGE};
 use xsan_meta_core::proto::{
     Inode, Link, MakeName, Rename, SetAttribute, SetInode, Unlink, rename, set_attribute,
@@ -105,7 +106,7 @@ impl Requests {
         work: impl FnOnce(Arc<Mounted>) -> F,
     ) {
         let _entered = self.runtime.enter();
-        let mut work = Box::pin(signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))));
+        let mut work = signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))).boxed();
         // A repetition reads the memory of its program, which may wait for a further request.
         if self.mounted.names.has_repetition(request.pid())
             || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()

@@ -15,6 +15,7 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
     ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use futures::FutureExt;
 use tokio::runtime;
 use xsan_protocol::proto::LockAction;
 
@@ -51,7 +52,7 @@ impl LibvirtPools {
     }
 
     fn spawn(&self, request: &Request, task: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(signals::for_caller(request.pid(), task));
+        self.runtime.spawn(signals::for_caller(request.pid(), task).boxed());
     }
 }
 

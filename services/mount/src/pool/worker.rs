@@ -10,6 +10,7 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -49,7 +50,7 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
     let records = Records::open(records)?;
     let server = Arc::new(Server::new(config, server)?);
     let names = Names::load(server.client.clone(), config.cluster.node_id.clone(), &records)?;
-    runtime.spawn(names.clone().publish_owners());
+    runtime.spawn(names.clone().publish_owners().boxed());
     let handles = Handles::load(names.clone(), server, config.cluster.nbd_socket(), &records)?;
     let watched = handles.clone();
     runtime.spawn(async move {
