@@ -13,6 +13,8 @@ programs=
 
 # The scripts run programs from this directory, so the caller's own setting must not apply.
 export CARGO_TARGET_DIR=$root/target
+# With huge pages for its allocator, rustc takes 5 % less time.
+export MALLOC_CONF=${MALLOC_CONF-thp:always,metadata_thp:always}
 if [ -n "${XSAN_WORK_DIR:-}" ]; then
     XSAN_WORK_DIR=$(realpath -m -- "$XSAN_WORK_DIR")
     export XSAN_WORK_DIR
