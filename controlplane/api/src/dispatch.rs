@@ -169,7 +169,25 @@ impl Routes for Context {
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::calls::{self, Need, Row};
+    use xsan_protocol::calls::{self, ClusterCall, Need, Row};
+    use xsan_protocol::grpc::Call;
+
+    /// Handlers do not read the field, so without that part of its row a dry run would make its change.
+    #[test]
+    fn each_request_with_a_dry_run_has_a_row_that_plans() {
+        macro_rules! rows {
+            ($( $call:ident $parts:tt )+) => {
+                [$( (format!("{:?}", <calls::$call as Call>::Request::default()), calls::$call::PLANS) ),+]
+            };
+        }
+        for (request, plans) in xsan_protocol::with_cluster_calls!(rows) {
+            assert_eq!(
+                request.contains("dry_run") || request.starts_with("ChangeDevice"),
+                plans,
+                "{request}"
+            );
+        }
+    }
 
     #[test]
     fn exactly_the_calls_of_tenants_say_how_they_are_confined() {

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use xsan_control_core::state::command::{Command, Fence};
 use xsan_control_core::state::error::StateError;
 use xsan_control_raft::handle::ProposeError;
+use xsan_control_raft::trial::Real;
 use xsan_protocol::calls::LocalGuestStays;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Access, Volume};
@@ -93,7 +94,7 @@ impl Guests {
     }
 
     /// Refuses a guest that connects again, if another host has had its volume meanwhile.
-    pub async fn refuse_replaced_guest(&self, name: &str, owner: &str) -> Result<(), ProposeError> {
+    pub async fn refuse_replaced_guest(&self, _: Real, name: &str, owner: &str) -> Result<(), ProposeError> {
         let state = self.handle.state();
         let volume = state.map().volume_named(name).filter(|volume| may_be_guest(volume, owner));
         let Some(volume) = volume.filter(|_| libvirt::is_installed()) else { return Ok(()) };

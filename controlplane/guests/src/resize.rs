@@ -18,8 +18,6 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Access;
-use xsan_protocol::proto;
-use xsan_protocol::proto::link_message::Body;
 
 use super::disks::Use;
 use super::messages::{RAW, Request, Source, State};
@@ -121,7 +119,7 @@ impl Guests {
                     tracing::warn!(volume = %id, guest, %error, "a guest does not have the new size of its disk yet");
                 }
                 if !matches!(source, Source::File(_)) {
-                    self.link.tell(Body::RenewSessions(proto::RenewSessions { volume: id.0 }));
+                    self.link.renew_sessions(self.handle.for_real().await, id);
                 }
             }
             drop(permit);

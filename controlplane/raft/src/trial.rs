@@ -4,7 +4,8 @@
 //! An accepted command never returns, so no later step of the handler runs.
 //! A handler may also see that it is tried, and return its plan before that.
 //!
-//! Invariant: every change outside Raft takes a `Real`, and the handle of a trial never returns one.
+//! Invariant: each request that changes a data process, another node, a guest or a peer takes a `Real`.
+//! The handle of a trial never returns one.
 
 use std::sync::Arc;
 

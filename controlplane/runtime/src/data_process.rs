@@ -14,7 +14,7 @@ use xsan_control_raft::peer::DeviceOrder;
 use xsan_control_raft::trial::Real;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::{Incarnation, NodeId, StoreId};
+use xsan_protocol::ids::{Incarnation, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::{DamagedStore, DataProcess};
 use xsan_protocol::proto;
 use xsan_protocol::proto::link_message::Body;
@@ -339,9 +339,14 @@ impl Link {
 
     /// Sends the data process a message that needs no answer.
     /// Returns `false` if it cannot be sent now.
-    pub fn tell(&self, body: Body) -> bool {
+    pub(crate) fn tell(&self, body: Body) -> bool {
         let message = proto::LinkMessage { request_id: 0, body: Some(body) };
         self.lock().linked.as_ref().is_some_and(|linked| linked.outbound.try_send(message).is_ok())
+    }
+
+    /// Lets the NBD clients of a volume connect again, so that they learn its new size.
+    pub fn renew_sessions(&self, _: Real, volume: VolumeId) {
+        self.tell(Body::RenewSessions(proto::RenewSessions { volume: volume.0 }));
     }
 
     /// Passes an answer of the data process to the caller of `request`.

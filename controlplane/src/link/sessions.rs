@@ -133,7 +133,9 @@ impl LinkServer {
             let opener = Opener::new(open.pid, self.owner(&open.owner));
             let is_unknown = !self.guests.knows(&opener);
             if is_unknown {
-                self.guests.refuse_replaced_guest(&open.name, &open.owner).await?;
+                self.guests
+                    .refuse_replaced_guest(self.handle.for_real().await, &open.name, &open.owner)
+                    .await?;
             }
             let known = self.handle.state().map().volume_named(&open.name).map(|volume| volume.id);
             if let Some(id) = known {

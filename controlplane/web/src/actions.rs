@@ -162,11 +162,13 @@ pub async fn run(
         return Ok(Json(dispatch(name, Action { caller, rule, fields }).await?));
     }
     let trial = Trial::default();
-    fan_out::catch_up(&caller.context)
-        .await
-        .ok_or_else(|| Failure::new(Code::NoQuorum, Code::NoQuorum.what()))?;
+    let is_current = fan_out::catch_up(&caller.context).await.is_some();
     let caller = Caller { context: caller.context.for_trial(&trial), ..caller };
     let plan = trial.run(dispatch(name, Action { caller, rule, fields })).await.transpose()?;
+    // Plans and the services of buckets need no leader.
+    if plan.is_none() && !is_current && rule.service == "Cluster" {
+        return Err(Failure::new(Code::NoQuorum, Code::NoQuorum.what()));
+    }
     let mut answer = plan.unwrap_or_else(|| Map::new().into());
     answer["dry_run"] = true.into();
     answer["identities"] = serde_json::json!(identities);

@@ -145,8 +145,9 @@ async fn record(context: &Context, state: &mut Arc<ClusterState>, command: Comma
     if context.handle.is_trial() {
         *state = Arc::new(state.tried(&command).map_err(ApiError::Refused)?.0);
     } else {
-        context.handle.propose_and_apply(command).await?;
+        let committed = context.handle.propose_and_apply(command).await;
         *state = context.handle.state();
+        committed?;
     }
     Ok(())
 }
