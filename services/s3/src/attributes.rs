@@ -98,3 +98,36 @@ fn checked(mut tags: Vec<Tag>, count_max: usize) -> S3Result<Vec<Tag>> {
         Ok(tags)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{headers, outcome};
+
+    #[test]
+    fn an_object_keeps_its_own_headers_and_not_those_of_the_transfer() {
+        for (sent, kept) in [
+            ("x-amz-meta-a: 1\nx-amz-meta-a: 2", "x-amz-meta-a: 1,2"),
+            ("content-encoding: aws-chunked, gzip", "content-encoding: gzip"),
+            ("content-encoding: aws-chunked", ""),
+            ("cache-control: no-cache\nauthorization: secret", "cache-control: no-cache"),
+        ] {
+            let stored = of_request(&headers(sent), "key").unwrap().headers;
+            assert_eq!(String::from_iter(stored.iter().map(|(name, text)| format!("{name}: {text}"))), kept);
+        }
+    }
+
+    #[test]
+    fn tags_are_limited_in_number_and_in_characters() {
+        let count = |query: &str| {
+            outcome(of_request(&headers(&format!("x-amz-tagging: {query}")), "key")).map(|all| all.tags.len())
+        };
+        let many = |count| String::from_iter((0..count).map(|index| format!("{index}=&")));
+        // Each character has two bytes.
+        let long = |key, value| format!("{}={}", "%C3%A4".repeat(key), "%C3%A4".repeat(value));
+        assert_eq!([count(&many(10)), count(&long(128, 256))], [Ok(10), Ok(1)]);
+        for query in [many(11), long(129, 1), long(1, 257), long(0, 1), "a=1&b=2&a=3".into()] {
+            assert_eq!(count(&query), Err(s3s::S3ErrorCode::InvalidTag), "{query}");
+        }
+    }
+}

@@ -188,6 +188,7 @@ pub fn show(headers: &mut HeaderMap, checksum: Option<&Checksum>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{headers, outcome};
 
     #[test]
     fn the_crcs_of_parts_give_the_crc_of_the_whole() {
@@ -198,6 +199,37 @@ mod tests {
                 ..Part::default()
             });
             assert_eq!(algorithm.of_parts(&parts, false).value, algorithm.of(b"123456789"), "{algorithm:?}");
+        }
+    }
+
+    /// The CRCs are the check values of their standards, in big-endian order. Python's hashlib gave the digests.
+    #[test]
+    fn each_header_has_the_algorithm_of_its_name() {
+        for (name, expected) in [
+            ("crc32", "y/Q5Jg=="),
+            ("crc32c", "4waSgw=="),
+            ("crc64nvme", "rosUhgp5mIg="),
+            ("sha1", "98O8HYCOBHMq32eZZczDTKeuNEE="),
+            ("sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU="),
+        ] {
+            let (algorithm, _) = in_headers(&headers(&format!("x-amz-checksum-{name}: a"))).unwrap().unwrap();
+            assert_eq!(algorithm.of(b"123456789"), expected, "{name}");
+            assert_eq!(Algorithm::parse(name).unwrap(), algorithm);
+        }
+        let both = headers("x-amz-checksum-crc32: a\nx-amz-checksum-sha1: a");
+        assert_eq!(outcome(in_headers(&both)), Err(s3s::S3ErrorCode::InvalidRequest));
+    }
+
+    #[test]
+    fn a_composite_checksum_covers_the_checksums_of_the_parts_and_counts_them() {
+        for (algorithm, expected) in
+            [(Algorithm::Crc32, "rBMwBw==-2"), (Algorithm::Sha1, "ZPMlzVAPwgmwAy0Yd3tZeXQx43E=-2")]
+        {
+            let parts = ["1234", "56789"].map(|text| Part {
+                checksum: Some(Checksum { value: algorithm.of(text.as_bytes()), ..Checksum::default() }),
+                ..Part::default()
+            });
+            assert_eq!(algorithm.of_parts(&parts, true).value, expected);
         }
     }
 }

@@ -71,3 +71,47 @@ pub fn allows_range(headers: &HeaderMap, value: &Value) -> bool {
             || date(headers, "if-range") == Some(wire::time(value.modified_unix_ms))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::headers;
+
+    const BEFORE: &str = "Wed, 15 Jan 2014 10:29:59 GMT";
+    const WRITTEN: &str = "Wed, 15 Jan 2014 10:30:00 GMT";
+
+    /// Its time is half a second after `WRITTEN`, which a date of HTTP cannot show.
+    fn value() -> Value {
+        Value { etag: "a".into(), modified_unix_ms: 1_389_781_800_500, ..Value::default() }
+    }
+
+    #[test]
+    fn the_conditions_of_a_read_have_the_precedence_of_rfc_9110() {
+        for (lines, expected) in [
+            ("if-match: \"b\", \"a\"", Verdict::Holds),
+            ("if-match: *", Verdict::Holds),
+            ("if-match: W/\"a\"", Verdict::Failed),
+            ("if-none-match: W/\"a\"", Verdict::NotModified),
+            ("if-none-match: *", Verdict::NotModified),
+            (&format!("if-unmodified-since: {WRITTEN}"), Verdict::Holds),
+            (&format!("if-unmodified-since: {BEFORE}"), Verdict::Failed),
+            (&format!("if-modified-since: {WRITTEN}"), Verdict::NotModified),
+            (&format!("if-modified-since: {BEFORE}"), Verdict::Holds),
+            ("if-unmodified-since: yesterday", Verdict::Holds),
+            (&format!("if-match: \"a\"\nif-unmodified-since: {BEFORE}"), Verdict::Holds),
+            (&format!("if-none-match: \"b\"\nif-modified-since: {WRITTEN}"), Verdict::Holds),
+            ("if-match: \"b\"\nif-none-match: \"a\"", Verdict::Failed),
+        ] {
+            assert_eq!(check(&headers(lines), OF_READ, &value()), expected, "{lines}");
+            let of_copy = headers(&lines.replace("if-", "x-amz-copy-source-if-"));
+            assert_eq!(check(&of_copy, OF_SOURCE, &value()), expected, "copy: {lines}");
+        }
+    }
+
+    #[test]
+    fn if_range_needs_a_strong_etag_or_the_exact_date() {
+        let allows = |text| allows_range(&headers(&format!("if-range: {text}")), &value());
+        assert_eq!(["\"a\"", WRITTEN].map(allows), [true; 2]);
+        assert_eq!(["\"b\"", "W/\"a\"", BEFORE, "Wed, 15 Jan 2014 10:30:01 GMT"].map(allows), [false; 4]);
+    }
+}

@@ -100,3 +100,24 @@ pub async fn preflight(gateway: &Gateway, bucket: String, head: &Parts) -> S3Res
     }
     Ok(reply)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_stands_for_any_text_and_the_rest_must_match_completely() {
+        for (pattern, text, expected) in [
+            ("*", "https://a.test", true),
+            ("https://*.a.test", "https://b.c.a.test", true),
+            ("https://*.a.test", "https://a.test", false),
+            ("https://*.a.test", "http://b.a.test", false),
+            ("https://*.a.test", "https://b.a.test.other.test", false),
+            ("https://a.test", "https://a.test:8443", false),
+            ("ab*ba", "aba", false),
+            ("X-Amz-*", "x-AMZ-date", true),
+        ] {
+            assert_eq!(matches(&["other".into(), pattern.into()], text), expected, "{pattern} {text}");
+        }
+    }
+}

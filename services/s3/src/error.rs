@@ -99,3 +99,31 @@ pub fn stand_in(bucket: &str) -> Refusal {
 pub fn of_s3s(error: s3s::HttpError) -> S3Error {
     S3Error::with_source(S3ErrorCode::InternalError, error.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clients decide by the status whether they retry.
+    #[test]
+    fn a_refusal_gets_the_status_and_code_of_s3() {
+        for (code, status, name) in [
+            (Code::VersionNotFound, 404, "NoSuchVersion"),
+            (Code::UploadNotFound, 404, "NoSuchUpload"),
+            (Code::PartTooSmall, 400, "EntityTooSmall"),
+            (Code::TenantFull, 403, "QuotaExceeded"),
+            (Code::StorageFull, 507, "InsufficientStorage"),
+            (Code::Busy, 503, "SlowDown"),
+            (Code::NoQuorum, 503, "ServiceUnavailable"),
+            (Code::WebhookBehind, 503, "ServiceUnavailable"),
+            (Code::MetadataDamaged, 500, "InternalError"),
+        ] {
+            let error = from_refusal(Refusal::new(code, "bucket a"));
+            assert_eq!(
+                (error.status_code().unwrap().as_u16(), error.code().as_str()),
+                (status, name),
+                "{code:?}"
+            );
+        }
+    }
+}

@@ -65,3 +65,18 @@ pub fn serve(
         connection::accept(listener, dispatcher, options).await
     })
 }
+
+/// Helpers for the unit tests of all modules.
+#[cfg(test)]
+mod testing {
+    /// Parses lines of the form `name: value`.
+    pub fn headers(lines: &str) -> http::HeaderMap {
+        let pairs = lines.lines().map(|line| line.split_once(": ").unwrap());
+        pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    /// Reduces an error to its code, so that results can be compared.
+    pub fn outcome<T>(result: s3s::S3Result<T>) -> Result<T, s3s::S3ErrorCode> {
+        result.map_err(|error| error.code().clone())
+    }
+}

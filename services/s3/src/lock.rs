@@ -78,3 +78,33 @@ pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
         wire::set(headers, HOLD, Hold::ON);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{headers, outcome};
+
+    #[test]
+    fn a_retention_needs_a_known_mode_and_an_end_in_the_future() {
+        let parse = |mode, until, hold| {
+            outcome(of_request(&headers(&format!("{MODE}: {mode}\n{UNTIL}: {until}\n{HOLD}: {hold}"))))
+        };
+        let (future, until_unix_ms) = ("2999-01-01T00:00:00.250Z", 32_472_144_000_250);
+        let retained = |is_compliance| Some(Retention { until_unix_ms, is_compliance });
+        assert_eq!(parse("COMPLIANCE", future, "OFF"), Ok((retained(true), false)));
+        assert_eq!(parse("GOVERNANCE", future, "ON"), Ok((retained(false), true)));
+        for (mode, until, hold) in [
+            ("COMPLIANCE", "", ""),
+            ("", future, ""),
+            ("compliance", future, ""),
+            ("COMPLIANCE", "2020-01-01T00:00:00Z", ""),
+            ("", "", "yes"),
+        ] {
+            assert_eq!(
+                parse(mode, until, hold),
+                Err(s3s::S3ErrorCode::InvalidArgument),
+                "{mode} {until} {hold}"
+            );
+        }
+    }
+}

@@ -163,3 +163,43 @@ fn checked_checksum(context: &Context<'_>, upload: &Upload, parts: &[Part]) -> S
         _ => Ok(Some(sum)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::outcome;
+
+    fn claim(number: i32, etag: &str) -> CompletedPart {
+        CompletedPart { part_number: Some(number), e_tag: wire::etag(etag), ..Default::default() }
+    }
+
+    #[test]
+    fn a_completion_names_parts_from_1_to_10000_in_ascending_order() {
+        for (numbers, expected) in [
+            (&[1, 7, 10_000][..], Ok(3)),
+            (&[], Err(S3ErrorCode::MalformedXML)),
+            (&[2, 1], Err(S3ErrorCode::InvalidPartOrder)),
+            (&[0], Err(S3ErrorCode::InvalidArgument)),
+            (&[10_001], Err(S3ErrorCode::InvalidArgument)),
+        ] {
+            let claims = Vec::from_iter(numbers.iter().map(|number| claim(*number, "a")));
+            assert_eq!(outcome(named_parts(&claims)).map(|parts| parts.len()), expected, "{numbers:?}");
+        }
+    }
+
+    #[test]
+    fn a_named_part_must_have_the_claimed_etag_and_checksum() {
+        let sum = Checksum { algorithm: "CRC32".into(), value: "sum".into(), is_composite: false };
+        let part = |number| Part { number, etag: "a".into(), checksum: Some(sum.clone()), ..Part::default() };
+        let chosen = |claim: CompletedPart| {
+            let claims = [claim];
+            outcome(choose(vec![part(1), part(3)], &named_parts(&claims).unwrap(), &claims))
+        };
+        let with_crc32 = |sum: &str| CompletedPart { checksum_crc32: Some(sum.into()), ..claim(3, "a") };
+        assert_eq!(chosen(with_crc32("sum")), Ok(vec![part(3)]));
+        let other_algorithm = CompletedPart { checksum_sha1: Some("sum".into()), ..claim(3, "a") };
+        for wrong in [claim(2, "a"), claim(3, "b"), with_crc32("other"), other_algorithm] {
+            assert_eq!(chosen(wrong.clone()), Err(S3ErrorCode::InvalidPart), "{wrong:?}");
+        }
+    }
+}

@@ -183,3 +183,22 @@ pub async fn upload_part_copy(
         ..Default::default()
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_range_of_a_copy_names_both_ends_within_the_source() {
+        assert_eq!(source_range(None, 10).unwrap(), 0..10);
+        assert_eq!(source_range(Some("bytes=2-9"), 10).unwrap(), 2..10);
+        source_range(Some("bytes=2-10"), 10).unwrap_err();
+        for text in ["bytes=2-", "bytes=-2", "bytes=3-2", "2-3", "bytes=0-1,3-4"] {
+            assert_eq!(
+                *source_range(Some(text), 10).unwrap_err().code(),
+                S3ErrorCode::InvalidArgument,
+                "{text}"
+            );
+        }
+    }
+}

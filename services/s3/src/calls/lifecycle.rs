@@ -154,3 +154,71 @@ pub fn expiration(rules: &[ExpiryRule], value: &Value) -> Option<String> {
     let date = wire::http_date(unix_ms.min(wire::UNIX_MS_MAX));
     Some(format!("expiry-date=\"{date}\", rule-id=\"{}\"", urlencoding::encode(id)))
 }
+
+#[cfg(test)]
+mod tests {
+    use s3s::xml::{Deserialize, Deserializer};
+
+    use super::*;
+
+    const TAG: &str = "<Tag><Key>k</Key><Value>v</Value></Tag>";
+
+    /// Wraps a text in the elements of a path such as `Expiration/Days`.
+    fn xml(path: &str, text: &str) -> String {
+        path.rsplit('/').fold(text.to_owned(), |inner, name| format!("<{name}>{inner}</{name}>"))
+    }
+
+    fn convert(selection: &str, actions: &str) -> S3Result<ExpiryRule> {
+        let rule = xml("Status", "Enabled") + &xml("Filter", selection) + actions;
+        let text = xml("LifecycleConfiguration/Rule", &rule);
+        let document =
+            BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(text.as_bytes())).unwrap();
+        with_actions(filter(&document.rules[0])?, &document.rules[0])
+    }
+
+    #[test]
+    fn a_rule_keeps_all_conditions_of_its_filter_and_all_actions() {
+        let sizes = xml("ObjectSizeGreaterThan", "5") + &xml("ObjectSizeLessThan", "9");
+        let earlier = xml("NoncurrentDays", "2") + &xml("NewerNoncurrentVersions", "3");
+        let actions = xml("Expiration/Days", "1") + &xml("NoncurrentVersionExpiration", &earlier);
+        let rule = convert(&xml("And", &(xml("Prefix", "logs/") + TAG + &sizes)), &actions).unwrap();
+        assert_eq!((rule.prefix.as_str(), rule.larger_than, rule.smaller_than), ("logs/", Some(5), Some(9)));
+        assert_eq!(rule.tags, [xsan_meta_core::proto::Tag { key: "k".into(), value: "v".into() }]);
+        assert_eq!((rule.days, rule.earlier_days, rule.earlier_kept), (Some(1), Some(2), 3));
+        let markers = convert("", &xml("Expiration/ExpiredObjectDeleteMarker", "true")).unwrap();
+        assert_eq!(markers, ExpiryRule { removes_lone_markers: true, ..ExpiryRule::default() });
+    }
+
+    #[test]
+    fn ambiguous_and_empty_rules_are_refused() {
+        let abort = |days| xml("AbortIncompleteMultipartUpload/DaysAfterInitiation", days);
+        let days_and_date = xml("Days", "1") + &xml("Date", "2030-01-01T00:00:00Z");
+        for (selection, actions, code) in [
+            ("", String::new(), "InvalidRequest"),
+            ("", xml("Expiration/Days", "0"), "InvalidArgument"),
+            ("", xml("Expiration/Date", "2030-01-01T00:00:00+01:00"), "InvalidArgument"),
+            ("", xml("Expiration", &days_and_date), "MalformedXML"),
+            ("", xml("NoncurrentVersionExpiration/NoncurrentDays", "0"), "InvalidArgument"),
+            ("<Prefix>a</Prefix>", abort("0"), "InvalidArgument"),
+            (TAG, abort("1"), "InvalidRequest"),
+            (&(xml("Prefix", "a") + TAG), xml("Expiration/Days", "1"), "MalformedXML"),
+        ] {
+            assert_eq!(
+                convert(selection, &actions).unwrap_err().code().as_str(),
+                code,
+                "{selection}{actions}"
+            );
+        }
+    }
+
+    /// The times are the example of AWS's guide: 3 days after 15 January 2014 at 10:30.
+    #[test]
+    fn the_header_names_the_earliest_expiry_at_the_next_midnight() {
+        let rule = |id: &str, days| ExpiryRule { id: id.into(), days, ..ExpiryRule::default() };
+        let rules = [rule("a", None), rule("b", Some(4)), rule("c d", Some(3))];
+        let value = Value { modified_unix_ms: 1_389_781_800_000, ..Value::default() };
+        let expected = r#"expiry-date="Sun, 19 Jan 2014 00:00:00 GMT", rule-id="c%20d""#;
+        assert_eq!(expiration(&rules, &value).unwrap(), expected);
+        assert_eq!(expiration(&rules[..1], &value), None);
+    }
+}

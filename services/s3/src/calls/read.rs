@@ -249,3 +249,38 @@ pub async fn head_object(
     override_headers!(context, input);
     Ok(Default::default())
 }
+
+#[cfg(test)]
+mod tests {
+    use xsan_meta_core::proto::PartSize;
+
+    use super::*;
+
+    #[test]
+    fn a_range_is_cut_to_the_object_unless_it_starts_behind_it() {
+        let range = |text| byte_range(dto::Range::parse(text).unwrap(), 10);
+        for (text, bytes) in
+            [("bytes=0-0", 0..1), ("bytes=9-", 9..10), ("bytes=2-99", 2..10), ("bytes=-99", 0..10)]
+        {
+            assert_eq!(range(text).unwrap(), bytes, "{text}");
+        }
+        for error in ["bytes=10-", "bytes=-0"].map(|text| range(text).unwrap_err()) {
+            assert_eq!(error.code().as_str(), "InvalidRange");
+            assert_eq!(error.headers().unwrap()["content-range"], "bytes */10");
+        }
+    }
+
+    #[test]
+    fn a_read_counts_the_parts_without_the_gaps_in_their_numbers() {
+        let whole = Found { value: Some(Value { size_bytes: 9, ..Value::default() }), ..Found::default() };
+        let parts = [(2, 5), (7, 4)].map(|(number, size_bytes)| PartSize { number, size_bytes, nonce: 0 });
+        let in_parts = Found { parts: parts.into(), ..whole.clone() };
+        let read = |found, place| part_range(found, place).ok();
+        assert_eq!([1, 2].map(|place| read(&whole, place)), [Some((0..9, None)), None]);
+        assert_eq!(
+            [1, 2].map(|place| read(&in_parts, place)),
+            [Some((0..5, Some(2))), Some((5..9, Some(7)))]
+        );
+        assert_eq!([-1, 0, 3, 7].map(|place| read(&in_parts, place)), [None, None, None, None]);
+    }
+}

@@ -96,3 +96,41 @@ fn check_fields(conditions: &[Condition], fields: &Fields) -> S3Result<RangeIncl
         None => Ok(sizes),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::parameters;
+    use crate::testing::outcome;
+
+    fn sizes(conditions: &str, query: &str) -> S3Result<RangeInclusive<u64>> {
+        let json = format!(r#"{{"expiration": "2030-01-01T00:00:00Z", "conditions": [{conditions}]}}"#);
+        check_fields(&PostPolicy::from_json(&json).unwrap().conditions, &parameters(query).collect())
+    }
+
+    #[test]
+    fn each_field_needs_a_condition_and_each_condition_must_hold() {
+        let (exact, prefix) = (r#"{"key": "a"}"#, r#"["starts-with", "$Key", "up/"]"#);
+        let image = r#"["starts-with", "$Content-Type", "image/"]"#;
+        for (conditions, query, is_allowed) in [
+            (exact, "key=a&policy=1&x-amz-signature=1&x-ignore-b=1", true),
+            (exact, "key=ab", false),
+            (exact, "", false),
+            (exact, "key=a&acl=public-read", false),
+            (prefix, "key=up/a", true),
+            (prefix, "key=a/up/", false),
+            (image, "content-type=image/png, image/gif", true),
+            (image, "content-type=image/png, text/html", false),
+        ] {
+            let expected = if is_allowed { Ok(0..=u64::MAX) } else { Err(s3s::S3ErrorCode::AccessDenied) };
+            assert_eq!(outcome(sizes(conditions, query)), expected, "{conditions} {query}");
+        }
+    }
+
+    #[test]
+    fn a_file_must_fit_all_ranges_of_lengths() {
+        let ranges = [(5, 30), (1, 20), (2, 40)]
+            .map(|(min, max)| format!(r#"["content-length-range", {min}, {max}]"#));
+        assert_eq!(sizes(&ranges.join(","), "").unwrap(), 5..=20);
+    }
+}

@@ -174,3 +174,31 @@ impl Row {
         Ok(headers)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::parameters;
+    use crate::testing::{headers, outcome};
+
+    #[test]
+    fn a_change_is_refused_only_for_a_guarantee_that_it_would_not_give() {
+        for (call, method, query, lines, is_supported) in [
+            ("PutObject", Method::PUT, "x-id=PutObject&other=1", "if-none-match: *\nx-amz-other: 1", true),
+            ("PutObject", Method::PUT, "", "x-amz-checksum-xxhash3: AAAA", false),
+            ("PutObject", Method::PUT, "x-amz-copy-source=b%2Fa", "", false),
+            ("PutObject", Method::PUT, "X-Amz-Write-Offset-Bytes=0", "", false),
+            ("PutObject", Method::PUT, "versionId=1", "", false),
+            ("UploadPart", Method::PUT, "uploadId=1&partNumber=1", "", true),
+            ("UploadPart", Method::PUT, "uploadId=1&partNumber=1", "if-match: *", false),
+            ("DeleteObject", Method::DELETE, "versionId=1", "x-amz-if-match-size: 1", true),
+            ("DeleteObject", Method::DELETE, "", "if-unmodified-since: Mon, 01 Jan 2001 00:00:00 GMT", false),
+            ("GetObject", Method::GET, "other", "if-unmodified-since: Mon, 01 Jan 2001 00:00:00 GMT", true),
+        ] {
+            let result =
+                row(call).unwrap().check(call, &method, headers(lines), &Vec::from_iter(parameters(query)));
+            let expected = (!is_supported).then_some(s3s::S3ErrorCode::NotImplemented);
+            assert_eq!(outcome(result).err(), expected, "{call} {query} {lines}");
+        }
+    }
+}
