@@ -138,3 +138,30 @@ pub fn if_found<T>(result: std::result::Result<T, ClientError>) -> Result<Option
         result => Ok(Some(result?)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a final code, Kubernetes forgets the call. A volume that the call still creates would stay for good.
+    #[test]
+    fn a_refusal_has_the_code_of_the_specification_unless_it_is_uncertain() {
+        for (code, expected) in [
+            (Code::VolumeNotFound, Grpc::NotFound),
+            (Code::NotFound, Grpc::InvalidArgument),
+            (Code::VolumeExists, Grpc::AlreadyExists),
+            (Code::VolumeAttached, Grpc::FailedPrecondition),
+            (Code::TenantFull, Grpc::ResourceExhausted),
+            (Code::StorageFull, Grpc::ResourceExhausted),
+            (Code::CredentialsNeeded, Grpc::Unauthenticated),
+            (Code::Denied, Grpc::PermissionDenied),
+            (Code::NoQuorum, Grpc::Unavailable),
+        ] {
+            assert_eq!(
+                [of_cluster(code, false), of_cluster(code, true)],
+                [expected, Grpc::Unavailable],
+                "{code:?}"
+            );
+        }
+    }
+}

@@ -159,4 +159,14 @@ mod tests {
         assert_ne!(short_name(&hashed), hashed);
         assert!(short_name(&"a".repeat(128)).len() <= NAME_BYTES_MAX);
     }
+
+    #[test]
+    fn only_whole_volumes_and_file_systems_have_snapshots() {
+        for id in ["k/pvc-1@monday", "fs:home@monday"] {
+            assert_eq!(SnapshotId::parse(id).unwrap().to_string(), id);
+        }
+        for id in ["k/a", "k/a@", "@b", "k/a@b@c", "k/a@../b", "k/deleted:a@b", "fs:claims:/pvc-1@b"] {
+            assert_eq!(SnapshotId::parse(id), None, "{id}");
+        }
+    }
 }

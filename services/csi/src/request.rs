@@ -234,6 +234,7 @@ pub fn take_transport(parameters: &mut HashMap<String, String>) -> Result<HashMa
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::{AccessMode, MountAccess};
 
     #[test]
     fn a_size_is_whole_pages_within_its_range() {
@@ -248,5 +249,52 @@ mod tests {
         for (required_bytes, limit_bytes) in [(5000, 6000), (0, 100), (8192, 4096), (-1, 0), (i64::MAX, 0)] {
             assert_eq!(choose(required_bytes, limit_bytes, PAGE), None, "{required_bytes} to {limit_bytes}");
         }
+    }
+
+    fn mounted(fs_type: &str, mode: i32) -> Result<Capability> {
+        let access = Some(Access::Mount(MountAccess { fs_type: fs_type.into(), ..MountAccess::default() }));
+        Capability::parse(Some(&VolumeCapability { access, access_mode: Some(AccessMode { mode }) }))
+    }
+
+    /// The numbers are those of the CSI specification. The driver does not offer the modes 4, 6 and 7.
+    #[test]
+    fn each_access_mode_has_its_rights() {
+        let rights = |mode| mounted("", mode).ok().map(|one| (one.is_read_only, one.is_shared));
+        assert_eq!(
+            [1, 2, 3, 5].map(rights),
+            [(false, false), (true, false), (true, true), (false, true)].map(Some)
+        );
+        assert_eq!([0, 4, 6, 7].map(rights), [None; 4]);
+    }
+
+    #[test]
+    fn writers_on_several_hosts_get_no_file_system_of_one_host() {
+        let (block, files) = (VolumeId::Block("k/a".into()), VolumeId::Files("a".into()));
+        for (fs_type, mode, expected) in [
+            ("", Mode::SingleNodeWriter, [true, true]),
+            ("xfs", Mode::MultiNodeReaderOnly, [true, false]),
+            ("xsan", Mode::SingleNodeWriter, [false, true]),
+            ("", Mode::MultiNodeMultiWriter, [false, true]),
+            ("ext4", Mode::MultiNodeMultiWriter, [false, false]),
+            ("xfs", Mode::MultiNodeMultiWriter, [false, false]),
+            ("btrfs", Mode::SingleNodeWriter, [false, false]),
+        ] {
+            let fits = |id| mounted(fs_type, mode.into()).and_then(|one| one.check_fits(id)).is_ok();
+            assert_eq!([&block, &files].map(fits), expected, "{fs_type:?} {mode:?}");
+        }
+    }
+
+    #[test]
+    fn a_class_has_only_known_parameters_and_those_of_the_sidecars() {
+        let class = |key: &str, value: &str| HashMap::from([(key.to_owned(), value.to_owned())]);
+        assert_eq!(policy_in(&class("csi.storage.k8s.io/pvc/name", "a")).unwrap(), None);
+        assert_eq!(take_file_system(&mut class("fileSystem", "claims")).unwrap().unwrap(), "claims");
+        assert_eq!(take_transport(&mut class("transport", "nvme")).unwrap(), class("transport", "nvme"));
+        // A class of attributes cannot change these two.
+        policy_in(&class("transport", "nvme")).unwrap_err();
+        policy_in(&class("fileSystem", "claims")).unwrap_err();
+        take_file_system(&mut class("filesystem", "claims")).unwrap_err();
+        take_file_system(&mut class("fileSystem", "claims:/other")).unwrap_err();
+        take_transport(&mut class("transport", "iscsi")).unwrap_err();
     }
 }
