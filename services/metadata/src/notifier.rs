@@ -165,3 +165,43 @@ fn document(notice: &Notice) -> String {
     json!({ "EventName": format!("s3:{event}"), "Key": format!("{bucket}/{key}"), "Records": [record] })
         .to_string()
 }
+
+#[cfg(test)]
+mod tests {
+    use xsan_meta_core::proto::Value;
+
+    use super::*;
+
+    fn message(event: &str, is_null: bool, position: u64) -> serde_json::Value {
+        let value = Some(Value { id: 26, is_null, size_bytes: 5, etag: "e".into(), ..Value::default() });
+        let (event, bucket, key) = (event.into(), "photos".into(), "a/b c+ä".into());
+        let notice = Notice { event, bucket, key, value, position, unix_ms: 1234, ..Notice::default() };
+        serde_json::from_str(&document(&notice)).unwrap()
+    }
+
+    #[test]
+    fn an_event_has_the_fields_of_aws_and_minio() {
+        let message = message("ObjectCreated:Put", false, 1);
+        for (path, expected) in [
+            ("/EventName", json!("s3:ObjectCreated:Put")),
+            ("/Records/0/eventName", json!("ObjectCreated:Put")),
+            ("/Records/0/eventTime", json!("1970-01-01T00:00:01.234Z")),
+            ("/Records/0/s3/bucket/arn", json!("arn:aws:s3:::photos")),
+            ("/Records/0/s3/object/key", json!("a/b+c%2B%C3%A4")),
+            ("/Records/0/s3/object/size", json!(5)),
+            ("/Records/0/s3/object/eTag", json!("e")),
+            ("/Records/0/s3/object/versionId", json!("000000000000001a")),
+        ] {
+            assert_eq!(message.pointer(path), Some(&expected), "{path}");
+        }
+    }
+
+    #[test]
+    fn a_removal_without_versioning_has_only_a_key_and_a_growing_sequencer() {
+        let object =
+            |position| message("ObjectRemoved:Delete", true, position)["Records"][0]["s3"]["object"].take();
+        let (first, second) = (object(15), object(16));
+        assert_eq!(Vec::from_iter(first.as_object().unwrap().keys()), ["key", "sequencer"]);
+        assert!(first["sequencer"].as_str().unwrap() < second["sequencer"].as_str().unwrap());
+    }
+}

@@ -121,3 +121,25 @@ async fn read(pin: Arc<Pin>, piece: Piece) -> Result<Bytes> {
         Piece::Stored(wanted) => in_task(async move { pin.session.read_bytes(wanted).await }).await,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_follows_the_extents_in_chunks_of_one_mebibyte() {
+        const MIB: u64 = 1 << 20;
+        let extents = [9 * MIB..10 * MIB, MIB..4 * MIB, 0..4096].map(Extent::from);
+        let part = Part { extents: extents.into(), ..Part::default() };
+        let addresses = |range| {
+            Vec::from_iter(pieces(&part, range).into_iter().map(|piece| match piece {
+                Piece::Stored(extent) => (extent.offset, extent.length),
+                Piece::Inline(_) => panic!("the part has extents"),
+            }))
+        };
+        assert_eq!(addresses(MIB - 3..2 * MIB + 5), [(10 * MIB - 3, 3), (MIB, MIB), (2 * MIB, 5)]);
+        assert_eq!(addresses(4 * MIB - 1..4 * MIB + 7), [(4 * MIB - 1, 1), (0, 7)]);
+        assert_eq!(addresses(0..MIB), [(9 * MIB, MIB)]);
+        assert_eq!(addresses(5..5), []);
+    }
+}

@@ -305,3 +305,25 @@ async fn place(reservation: &Arc<Reservation>, pieces: Vec<Piece>) -> Result<Vec
     }
     Ok(targets)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A flush reads these pages first. If one were missing, the flush would destroy its old bytes.
+    #[test]
+    fn every_page_with_a_gap_is_uncovered() {
+        for (written, expected) in [
+            (&[(4096, 16384)][..], None),
+            (&[(4096, 5000), (5000, 16384)], None),
+            (&[(4097, 16384)], Some(4096..8192)),
+            (&[(4096, 16383)], Some(12288..16384)),
+            (&[(4096, 9000), (9001, 16384)], Some(8192..12288)),
+            (&[(4097, 16383)], Some(4096..16384)),
+        ] {
+            let data =
+                written.iter().map(|&(start, end)| (start, Bytes::from(vec![1; (end - start) as usize])));
+            assert_eq!(uncovered(&(4096..16384), &Vec::from_iter(data)), expected, "{written:?}");
+        }
+    }
+}
