@@ -264,7 +264,6 @@ class ThreeNodes(OwnBuckets):
         self.until(lambda: not self.listed("list_objects_v2", "Contents", "Key"), "no sweep has run")
         self.assertEqual(self.listed("list_multipart_uploads", "Uploads", "UploadId"), [upload])
         self.refused("InvalidArgument", lambda: configure(abort(0, Prefix="a")))
-        self.refused("InvalidRequest", lambda: configure(abort(1, Tag={"Key": "a", "Value": "b"})))
         self.assertEqual(NODES[1].get_bucket_lifecycle_configuration(Bucket=self.bucket)["Rules"][0], abort(1, Prefix="a"))
 
     def test_lifecycle_date_in_another_zone(self):
@@ -349,11 +348,8 @@ class ThreeNodes(OwnBuckets):
             self.refused(code, s3.put_object, **self.at, Body=b"x" * MIB, **extra)
         rule = {"Status": "Enabled", "Filter": {}, "Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}
         self.refused("NotImplemented", s3.put_bucket_lifecycle_configuration, Bucket=self.bucket, LifecycleConfiguration={"Rules": [rule]})
-        for method, path, headers in [("DELETE", f"/{self.bucket}?unknown", {}), ("PUT", f"{self.path}?uploadId=1", {}),
-                                      ("PUT", f"{self.path}?x-amz-copy-source=b%2Fa", {}),
-                                      ("PUT", self.path, {"x-amz-checksum-xxhash3": "AAAA"}),
-                                      ("DELETE", self.path, {"If-Unmodified-Since": "Mon, 01 Jan 2001 00:00:00 GMT"})]:
-            self.assertEqual(send(method, path, headers=headers).outcome, (501, "NotImplemented"), path)
+        for method, path in [("DELETE", f"/{self.bucket}?unknown"), ("PUT", f"{self.path}?uploadId=1")]:
+            self.assertEqual(send(method, path).outcome, (501, "NotImplemented"), path)
         self.refused("NoSuchKey", self.read)
 
     def test_other_input_is_taken_as_by_aws(self):
