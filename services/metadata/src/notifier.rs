@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use time::macros::format_description;
 use tokio::time::{Instant, sleep};
 use ureq::Agent;
 use ureq::tls::{RootCerts, TlsConfig};
@@ -138,6 +138,8 @@ fn document(notice: &Notice) -> String {
     let Notice { event, bucket, key, .. } = notice;
     let value = notice.value.clone().unwrap_or_default();
     let time = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(notice.unix_ms);
+    // AWS always writes three digits of the second, and parsers rely on that.
+    let layout = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
     let mut object = json!({
         "key": urlencoding::encode(key).replace("%2F", "/").replace("%20", "+"),
         "sequencer": format!("{:016X}", notice.position),
@@ -152,7 +154,7 @@ fn document(notice: &Notice) -> String {
         "eventVersion": "2.1",
         "eventSource": "aws:s3",
         "awsRegion": "",
-        "eventTime": time.format(&Rfc3339).unwrap_or_default(),
+        "eventTime": time.format(layout).unwrap_or_default(),
         "eventName": event,
         "userIdentity": { "principalId": notice.client_id },
         "s3": {
@@ -175,7 +177,7 @@ mod tests {
     fn message(event: &str, is_null: bool, position: u64) -> serde_json::Value {
         let value = Some(Value { id: 26, is_null, size_bytes: 5, etag: "e".into(), ..Value::default() });
         let (event, bucket, key) = (event.into(), "photos".into(), "a/b c+ä".into());
-        let notice = Notice { event, bucket, key, value, position, unix_ms: 1234, ..Notice::default() };
+        let notice = Notice { event, bucket, key, value, position, unix_ms: 1200, ..Notice::default() };
         serde_json::from_str(&document(&notice)).unwrap()
     }
 
@@ -185,7 +187,7 @@ mod tests {
         for (path, expected) in [
             ("/EventName", json!("s3:ObjectCreated:Put")),
             ("/Records/0/eventName", json!("ObjectCreated:Put")),
-            ("/Records/0/eventTime", json!("1970-01-01T00:00:01.234Z")),
+            ("/Records/0/eventTime", json!("1970-01-01T00:00:01.200Z")),
             ("/Records/0/s3/bucket/arn", json!("arn:aws:s3:::photos")),
             ("/Records/0/s3/object/key", json!("a/b+c%2B%C3%A4")),
             ("/Records/0/s3/object/size", json!(5)),
