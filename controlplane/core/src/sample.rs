@@ -138,7 +138,14 @@ pub fn add_node(state: &mut ClusterState, node: u32) {
 }
 
 fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
-    state.apply(&Command::AddNode(
+    for command in joining(node, failure_domain) {
+        state.apply(&command);
+    }
+}
+
+/// The commands that add a node with one store.
+pub fn joining(node: u32, failure_domain: &str) -> [Command; 2] {
+    let add = Command::AddNode(
         NewNode {
             cluster_id: "c1".into(),
             name: format!("n{node}"),
@@ -150,15 +157,10 @@ fn add_node_in(state: &mut ClusterState, node: u32, failure_domain: &str) {
             feature_level: FeatureLevel::HIGHEST,
         }
         .into(),
-    ));
+    );
     let process = process(StoreId(u64::from(node)), Incarnation(u64::from(node)));
-    let node = NodeId(node);
-    state.apply(&Command::DataStarted(DataStarted {
-        node: node.0,
-        process: Some((&process).into()),
-        damaged_stores: vec![],
-        replaces: 0,
-    }));
+    let started = DataStarted { node, process: Some((&process).into()), damaged_stores: vec![], replaces: 0 };
+    [add, Command::DataStarted(started)]
 }
 
 /// Creates a volume with the policy `near`, which has the locality `home`. Its first volume creates the policy.

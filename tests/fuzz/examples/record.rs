@@ -12,8 +12,8 @@ use xsan_fuzz::campaign::{self, Outcome};
 use xsan_fuzz::target::Verdict;
 use xsan_fuzz::{history, targets};
 
-const HISTORY_SEED: u64 = 84;
-const HISTORY_COMMANDS: usize = 600;
+const HISTORY_SEED: u64 = 1;
+const HISTORY_COMMANDS: usize = 4000;
 /// Larger seeds are skipped: they differ from smaller ones only in length.
 const BYTES_MAX: usize = 8192;
 

@@ -32,17 +32,33 @@ fn encodings_of_earlier_releases_still_decode() {
             match campaign::run_one(target, &input) {
                 Outcome::Passed(Verdict::Accepted) if verdict == "accepted" => {}
                 Outcome::Passed(Verdict::Refused) if verdict == "refused" => {}
-                other => findings.push(format!("line {number}, {name}, recorded as {verdict}: {other:?}")),
+                other => findings.push(format!(
+                    "{}: line {number}, {name}, recorded as {verdict}: {other:?}",
+                    release.display()
+                )),
             }
         }
     }
     assert!(findings.is_empty(), "{}", findings.join("\n"));
 }
 
+/// The releases 0.2.0 and 0.3.0 record only the history of 0.1.0 again.
 #[test]
 fn commands_give_the_same_states_as_in_earlier_releases() {
-    for release in releases() {
+    for release in releases().iter().filter(|path| !path.ends_with("7eeeb69") && !path.ends_with("4a20eb3")) {
         let recorded = fs::read_to_string(release.join("history")).expect("a release has a history");
         history::replay(&recorded).unwrap_or_else(|error| panic!("{}: {error:#}", release.display()));
+    }
+}
+
+#[test]
+fn random_histories_keep_the_invariants() {
+    const COMMANDS: usize = 1500;
+    for seed in 1..=12 {
+        println!("seed {seed}");
+        let recorded = history::record(seed, COMMANDS);
+        let mut states = Vec::from_iter(recorded.lines().map(|line| line.rsplit(' ').next()));
+        states.dedup();
+        assert!(states.len() > COMMANDS / 5, "seed {seed} made only {} changes", states.len());
     }
 }

@@ -1,7 +1,5 @@
 //! Damaged states and wrong steps, each of which must break its invariant.
 
-mod histories;
-
 use std::sync::Arc;
 
 use xsan_formats::feature::FeatureLevel;

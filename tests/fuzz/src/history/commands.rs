@@ -1,44 +1,46 @@
-//! Random histories of the commands that the cluster simulator rarely or never sends.
+//! Draws the commands of a random history, above all those that the cluster simulator rarely or never sends.
 //!
 //! Each command names objects that exist, as the API and the leader do. Many are refused all the same.
 
-use xsan_formats::ids::NodeId;
-use xsan_formats::map::{Member, Volume};
-use xsan_formats::objects::is_internal;
-use xsan_formats::placement::hash;
-use xsan_formats::proto::command::*;
-use xsan_formats::proto::{self, Hold, PolicyChange, StoreKind, Task, TaskKind, VolumeClient};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::{Member, Volume};
+use xsan_protocol::objects::is_internal;
+use xsan_protocol::placement::hash;
+use xsan_protocol::proto::command::*;
+use xsan_protocol::proto::{self, Hold, PolicyChange, StoreKind, Task, TaskKind, VolumeClient};
 
-use crate::sample;
-use crate::state::command::{Command, GroupChange, NewVolume};
-use crate::state::{ClusterState, Departure};
+use xsan_control_core::sample;
+use xsan_control_core::state::command::{Command, GroupChange, NewVolume};
+use xsan_control_core::state::{ClusterState, Departure};
 
-const SEEDS: u64 = 12;
-const COMMANDS: usize = 1500;
 const NODES: u32 = 5;
 
-struct History {
-    state: ClusterState,
+pub struct History {
+    pub state: ClusterState,
     seed: u64,
     draws: u64,
 }
 
 impl History {
-    fn new(seed: u64) -> Self {
-        let mut history = Self { state: ClusterState::default(), seed, draws: 0 };
-        (1..=NODES).for_each(|node| sample::add_node(&mut history.state, node));
+    pub fn new(seed: u64) -> Self {
+        Self { state: ClusterState::default(), seed, draws: 0 }
+    }
+
+    /// The commands that found the cluster, at the feature level of this release.
+    pub fn beginning() -> Vec<Command> {
+        let mut commands = Vec::from_iter((1..=NODES).flat_map(|node| sample::joining(node, "default")));
         // The last node gets no replicas, so that it can be removed.
         let failed = StoreFailed { node: NODES, incarnation: NODES.into(), store: NODES.into() };
-        history.state.apply(&Command::StoreFailed(failed));
+        commands.push(Command::StoreFailed(failed));
         // Stores take these pools too. Their own ones would be large, and slow down every check.
         for replica_count in [2, 3] {
             let new = NewVolume {
                 group_count: 2,
                 ..sample::new_volume(&format!("v{replica_count}"), replica_count)
             };
-            history.state.apply(&Command::CreateVolume(new.into()));
+            commands.push(Command::CreateVolume(new.into()));
         }
-        history
+        commands
     }
 
     fn random(&mut self) -> u64 {
@@ -105,7 +107,8 @@ impl History {
         Command::BeginSnapshot(BeginSnapshot { snapshots, request, ..Default::default() })
     }
 
-    fn next(&mut self) -> Option<Command> {
+    /// `None`: the state has no object for the kind that was drawn.
+    pub fn draw(&mut self) -> Option<Command> {
         match self.below(16) {
             0..4 => self.of_volume(),
             4..7 => self.of_client(),
@@ -369,20 +372,5 @@ impl History {
                 })
             }
         })
-    }
-}
-
-#[test]
-fn random_histories_keep_the_invariants() {
-    for seed in 1..=SEEDS {
-        let (mut history, mut changes) = (History::new(seed), 0);
-        for number in 0..COMMANDS {
-            let Some(command) = history.next() else { continue };
-            match history.state.apply_checked(&command) {
-                Ok((_, touched)) => changes += usize::from(!touched.is_empty()),
-                Err(violation) => panic!("seed {seed}, command {number}, {command}: {violation}"),
-            }
-        }
-        assert!(changes > COMMANDS / 5, "seed {seed} made only {changes} changes");
     }
 }
