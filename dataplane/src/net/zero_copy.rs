@@ -115,7 +115,10 @@ mod tests {
 
     #[test]
     fn a_connection_tries_again_after_a_pause() {
-        let lender = Lender::new(Rc::default(), BufferPool::anonymous(32 << 20));
+        // Under cargo test, the connections of other tests fill the count of the process.
+        static HELD_BYTES: AtomicUsize = AtomicUsize::new(0);
+        let loans = Loans { held_bytes: &HELD_BYTES, ..Loans::default() };
+        let lender = Lender::new(Rc::new(loans), BufferPool::anonymous(32 << 20));
         lender.pause.set(PAUSE_BATCHES);
         assert_eq!((0..).position(|_| lender.lend(1).is_some()), Some(PAUSE_BATCHES as usize));
     }
