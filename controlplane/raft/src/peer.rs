@@ -1,4 +1,4 @@
-//! Calls to the processes of one other node. Each names that node, and has a deadline.
+//! Calls to the processes of one other node. All but `ask_at` name that node, and have a deadline.
 //!
 //! Invariant: without a `Real`, `Nodes` sends nothing that makes a change.
 
