@@ -156,8 +156,9 @@ class VolumeTests(Case):
     def test_a_migration_may_not_skip_zeroes(self):
         cinder = mock.MagicMock()
         cinder.driver.VolumeDriver = object
-        with mock.patch.dict(sys.modules, dict.fromkeys(["cinder", "cinder.common", "cinder.volume", "oslo_config"], cinder)):
-            driver = importlib.import_module("xsan_cinder.driver").Driver
+        # The stand-ins stay: mock.patch.dict would empty sys.modules for a moment, while other tests import.
+        sys.modules.update(dict.fromkeys(["cinder", "cinder.common", "cinder.volume", "oslo_config"], cinder))
+        driver = importlib.import_module("xsan_cinder.driver").Driver
         backend = mock.Mock(_volumes=self.volumes)
         driver._update_volume_stats(backend)
         self.assertIs(backend._stats["sparse_copy_volume"], False)
