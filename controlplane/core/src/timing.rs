@@ -151,6 +151,9 @@ pub const LINK_TRUST_FACTOR_MAX: u32 = 20;
 pub const OUTDONE_MAX: Duration = Duration::from_secs(3);
 /// A leader resigns after this time if it misses most voters, or beats that another voter gets.
 pub const CUT_OFF_MAX: Duration = Duration::from_secs(1);
+/// A leader resigns after this much time without a quorum, while the other voters run.
+/// The CheckQuorum of the Raft library would cause an election after each pause of 500 ms.
+pub const UNANSWERED_MAX: Duration = Duration::from_secs(3);
 /// A leader that has resigned does not stand for this long, and does not resign again.
 pub const ABSTAIN_FOR: Duration = Duration::from_secs(30);
 /// A voter that abstains stands after it has missed a leader for this long.
@@ -217,6 +220,11 @@ impl RaftTiming {
         self.election_min.min(QUORUM_ACK_AGE_MAX)
     }
 
+    /// The deadline of a heartbeat. An answer after one interval is still young enough for a lease.
+    pub fn heartbeat_wait(&self) -> Duration {
+        2 * self.heartbeat
+    }
+
     /// A leader that resigns continues if no other one has replaced it by then. That covers voters that abstain at first.
     pub fn resign_wait(&self) -> Duration {
         BEAT_AGE_MAX + LEADERLESS_MAX + 4 * self.election_max
@@ -242,7 +250,7 @@ mod tests {
         for (old, new) in all().flat_map(|old| all().map(move |new| (old, new))) {
             let leases_end = old.quorum_ack_age_max() + LEASE;
             assert!(leases_end < new.leader_grace(), "{old:?} before {new:?}");
-            assert!(2 * old.heartbeat < old.quorum_ack_age_max(), "{old:?} can grant");
+            assert!(old.heartbeat_wait() < old.quorum_ack_age_max(), "{old:?} can grant");
         }
     }
 

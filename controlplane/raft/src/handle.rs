@@ -567,7 +567,8 @@ fn config(cluster_id: &str, timing: RaftTiming) -> Result<openraft::Config, open
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).expect("timeouts are seconds");
     openraft::Config {
         cluster_name: cluster_id.to_owned(),
-        heartbeat_interval: ms(timing.heartbeat),
+        // openraft takes this as the deadline of a heartbeat. `ticks` sets their interval.
+        heartbeat_interval: ms(timing.heartbeat_wait()),
         election_timeout_min: ms(timing.election_min),
         election_timeout_max: ms(timing.election_max),
         install_snapshot_timeout: ms(SNAPSHOT_WAIT),

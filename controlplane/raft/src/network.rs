@@ -42,7 +42,7 @@ pub const COMMAND_BYTES_MAX: usize = 1024 * 1024;
 pub const BATCH_BYTES_MAX: usize = 128 * 1024;
 const _: () = assert!(4 * (COMMAND_BYTES_MAX + BATCH_BYTES_MAX) <= MESSAGE_BYTES_MAX);
 /// Deadline of a message with entries.
-/// The deadline of openraft is one heartbeat interval, which is too short for entries.
+/// The deadline of openraft is that of a heartbeat, which is too short for entries.
 /// After a timeout, entries are sent again together with newer ones.
 /// The larger message takes even longer and would never arrive in time.
 pub const APPEND_WAIT: Duration = Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! Pauses Raft's ticks while they have nothing to do.
 //!
-//! At each tick, fifty times a second, openraft checks whether an election or a heartbeat is due.
+//! At each tick, 25 times a second, openraft checks whether an election or a heartbeat is due.
 //! Without pauses, an idle cluster would spend more on its ticks than on its heartbeats.
 //!
 //! Started by `handle` beside Raft. `service` notes the messages of the leader.
@@ -17,7 +17,7 @@
 //! Invariants
 //! - A follower's ticks are paused only for a time that is known in advance.
 //!   Then they continue without any message.
-//! - The ticks of a leader are paused until it no longer leads. Heartbeats are as frequent as with ticks.
+//! - The ticks of a leader are paused until it no longer leads.
 //! - The only voter keeps its ticks, because it starts an election without waiting for a lease.
 
 use std::sync::{Arc, Mutex, PoisonError};

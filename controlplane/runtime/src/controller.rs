@@ -146,7 +146,7 @@ impl Leader {
             if standing == Standing::Resigns && before != standing {
                 let object = format!("node {}", state.node_name(self.handle.node()));
                 let message = format!(
-                    "{object} resigns, because broken links keep it from nodes that others may reach"
+                    "{object} resigns, because broken or slow links keep it from nodes that others may reach"
                 );
                 inner.events.add(unix_ms(), "leader-resigned", object, message);
             }

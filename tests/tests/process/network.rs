@@ -252,16 +252,31 @@ fn hold_cut(
     rested
 }
 
+/// A leader with a round trip of 75 ms or more granted no lease, and its heartbeats prevented an election. All I/O stopped.
+#[test]
+fn a_leader_behind_a_slow_link_does_not_stop_the_cluster() {
+    let mut cluster = start(7);
+    for (round, delay_ms) in [(0, 50), (1, 130)] {
+        let crowd = crowd(&cluster, round, 70 + round);
+        let victim = cluster.leader().unwrap();
+        cluster.set_links(victim, Link::slow(Duration::from_millis(delay_ms)));
+        thread::sleep(LEASE_ENDED);
+        crowd.wait_operations(10, SETTLE_DEADLINE, &[]).unwrap();
+        cluster.heal();
+        println!("{delay_ms} ms in each direction: {:?}", finish(&cluster, crowd, &[victim]));
+    }
+}
+
 #[test]
 fn loss_and_delay_cause_no_error() {
     let mut cluster = start(5);
-    let leader = cluster.leader().unwrap();
     let rounds = [
-        (Link::lossy(10), (leader + 1) % 3),
-        (Link::slow(Duration::from_millis(50)), (leader + 2) % 3),
-        (Link { delay: Duration::from_millis(20), ..Link::lossy(5) }, leader),
+        (Link::lossy(10), 1),
+        (Link::slow(Duration::from_millis(50)), 2),
+        (Link { delay: Duration::from_millis(20), ..Link::lossy(5) }, 0),
     ];
-    for (round, (link, victim)) in rounds.into_iter().enumerate() {
+    for (round, (link, behind_leader)) in rounds.into_iter().enumerate() {
+        let victim = (cluster.leader().unwrap() + behind_leader) % 3;
         let crowd = crowd(&cluster, round as u64, 50 + round as u64);
         let (before, lost_before) = (cluster.epochs().unwrap(), cluster.switch().counts().lost);
         cluster.set_links(victim, link);

@@ -1,6 +1,7 @@
 //! The reports of all nodes, as one voter has received them. The voter decides from them whether it should lead.
 //!
 //! A leader that misses a node costs that node its lease. So it resigns if another voter reaches more nodes.
+//! A leader whose followers answer too late costs all nodes their leases, and its heartbeats prevent an election. It resigns too.
 //! It only falls silent, as if its links were cut, so the argument of `timing` holds unchanged.
 //!
 //! Invariants
@@ -21,7 +22,7 @@ use crate::state::ClusterState;
 use crate::time::BootTime;
 use crate::timing::{
     ABSTAIN_FOR, BEAT_INTERVAL, CUT_OFF_MAX, HOST_HEARD, LEADERLESS_MAX, LINK_STEADY_AFTER, OUTDONE_MAX,
-    RaftTiming,
+    RaftTiming, UNANSWERED_MAX,
 };
 
 #[derive(Clone, Debug)]
@@ -71,6 +72,8 @@ pub struct Contacts {
     /// When a beat last showed that some leader answers.
     led: BootTime,
     resigned: Option<BootTime>,
+    /// The time that this leader has lately spent without a quorum, and when that was last counted.
+    unanswered: (Duration, BootTime),
 }
 
 impl Contacts {
@@ -85,6 +88,7 @@ impl Contacts {
             leaderless_since: None,
             led: BootTime(0),
             resigned: None,
+            unanswered: (Duration::ZERO, BootTime(0)),
         }
     }
 
@@ -192,6 +196,25 @@ impl Contacts {
         self.best_other_reach(now, state) as usize > heard.count()
     }
 
+    /// Whether this leader often lacks a quorum, although the other voters that it hears could form one.
+    ///
+    /// Occasional answers keep no lease alive. So time with a quorum takes back only a quarter of its length.
+    fn is_unanswered(&mut self, now: BootTime, state: &ClusterState, role: Role) -> bool {
+        let voters = || state.map().nodes.values().filter(|node| node.voter);
+        let others = voters().filter(|node| node.id != self.own && self.heard(now, node.id).is_some());
+        let has_successors = 2 * others.count() > voters().count();
+        let (time, counted) = self.unanswered;
+        // A pause of this process says nothing about its links.
+        let step = now.since(counted).min(BEAT_INTERVAL);
+        let time = match role {
+            Role::LeadsAlone if has_successors => UNANSWERED_MAX.min(time + step),
+            Role::Leads { .. } | Role::LeadsAlone => time.saturating_sub(step / 4),
+            Role::Follows | Role::Waits => Duration::ZERO,
+        };
+        self.unanswered = (time, now);
+        time == UNANSWERED_MAX
+    }
+
     fn may_resign(&self, now: BootTime) -> bool {
         self.resigned.is_none_or(|resigned| now.since(resigned) >= ABSTAIN_FOR)
     }
@@ -226,7 +249,8 @@ impl Contacts {
             && self.waits_since.is_some_and(|since| self.led.since(since) >= 2 * BEAT_INTERVAL)
             && now.since(self.led) < LEADERLESS_MAX;
         let is_needed = lasts(&mut self.leaderless_since, role == Role::Waits && !is_left_out, wait_max);
-        if matches!(role, Role::Leads { .. }) && is_worse && self.may_resign(now) {
+        let is_unfit = self.is_unanswered(now, state, role) || matches!(role, Role::Leads { .. }) && is_worse;
+        if is_unfit && self.may_resign(now) {
             self.resigned = Some(now);
         }
         let is_resigning = self.resigned.is_some_and(|resigned| now.since(resigned) < self.resign_wait);

@@ -212,6 +212,22 @@ fn a_leader_resigns_for_a_voter_that_reaches_more_and_stands_again_if_none_is_el
     assert_ne!(standing_after(12_000..30_000, leads), Some(Standing::Resigns), "it has just tried that");
 }
 
+#[test]
+fn a_leader_that_often_lacks_a_quorum_resigns_if_the_others_can_elect() {
+    let resigns_at = |heard: &[u32], has_quorum: fn(u64) -> bool| {
+        let (state, mut contacts) = (sample::state(3, 3), contacts(1));
+        (250..60_000).step_by(250).find(|&ms| {
+            heard.iter().for_each(|node| contacts.on_beat(at(ms), &beat(&state, ms, *node), None));
+            let role = if has_quorum(ms) { Role::Leads { is_cut_off: false } } else { Role::LeadsAlone };
+            contacts.standing(at(ms), &state, role) == Standing::Resigns
+        })
+    };
+    assert_eq!(resigns_at(&[1, 2, 3], |_| false), Some(3000));
+    assert_eq!(resigns_at(&[1, 2, 3], |ms| ms % 1000 == 0), Some(4250), "rare answers do not help");
+    assert_eq!(resigns_at(&[1, 2, 3], |ms| ms % 15_000 >= 2000), None, "short outages are forgotten");
+    assert_eq!(resigns_at(&[1, 2], |_| false), None, "its silence would only delay the quorum");
+}
+
 /// The two ends of a broken link succeeded each other as leaders.
 #[test]
 fn a_voter_does_not_stand_while_a_leader_answers_the_others() {
