@@ -4,7 +4,7 @@
 //! An even number tolerates no more failures and needs more acknowledgements.
 //! The other nodes are learners with the same state.
 //! From feature level 5 on, the voters are spread over the failure domains, and silent ones are replaced.
-//! From level 6 on, nodes with disks come first.
+//! From level 6 on, nodes with disks come first, except for a witness between two domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,13 +63,20 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
     hand_over(voters, members, state)
 }
 
-/// Keeps nodes without disks only while fewer than three others can vote, or on request.
+/// Keeps nodes without disks only while fewer than three others can vote, as a witness, or on request.
 ///
 /// Such nodes come and go, as workers of Kubernetes do. A majority of them would take all I/O along.
 fn drop_diskless(fit: &mut BTreeSet<u64>, members: &Members, own: u64, state: &ClusterState) {
     let is_wanted = |id: &u64| has_disks(state, *id) || state.voting(node_of(*id)) == Voting::Prefer;
     let mut diskless = Vec::from_iter(fit.iter().copied().filter(|id| !is_wanted(id)));
     diskless.sort_by_key(|id| (*id != own, !members.voters.contains(id), *id));
+    let domains = BTreeSet::from_iter(fit.iter().filter(|id| is_wanted(id)).map(|id| domain(state, *id)));
+    if domains.len() == 2 {
+        // A node with a configured domain is probably meant as the witness.
+        let outside = diskless.iter().copied().filter(|id| !domains.contains(&domain(state, *id)));
+        let witness = outside.min_by_key(|id| domain(state, *id).is_err());
+        diskless.retain(|id| Some(*id) != witness);
+    }
     while fit.len() > VOTERS_MIN
         && state.feature_level() >= FeatureLevel::GUARDS
         && let Some(id) = diskless.pop()
@@ -83,17 +90,19 @@ fn has_disks(state: &ClusterState, id: u64) -> bool {
     data.is_some_and(|data| !data.stores.is_empty())
 }
 
+/// A node without a configured domain is a domain of its own.
+fn domain(state: &ClusterState, id: u64) -> Result<&str, u64> {
+    let name = state.map().nodes.get(&node_of(id)).map(|node| node.failure_domain.as_str());
+    name.filter(|name| !["", DEFAULT_FAILURE_DOMAIN].contains(name)).ok_or(id)
+}
+
 fn node_of(id: u64) -> NodeId {
     NodeId(u32::try_from(id).unwrap_or_default())
 }
 
 /// Chooses three or five of the `fit` nodes. Present voters stay where that is as good as a change.
 fn spread(mut fit: BTreeSet<u64>, members: &Members, own: u64, state: &ClusterState) -> BTreeSet<u64> {
-    // A node without a configured domain is a domain of its own.
-    let domain = |id: u64| {
-        let name = state.map().nodes.get(&node_of(id)).map(|node| node.failure_domain.as_str());
-        name.filter(|name| !["", DEFAULT_FAILURE_DOMAIN].contains(name)).ok_or(id)
-    };
+    let domain = |id: u64| domain(state, id);
     let beside =
         |chosen: &[u64], id: u64| chosen.iter().filter(|other| domain(**other) == domain(id)).count();
     let (count, mut chosen) = (voter_count(fit.len()), Vec::new());
@@ -265,19 +274,33 @@ mod tests {
         assert_eq!(chosen(&state(3), &[1, 2, 3], &[2]), [1, 2, 3]);
     }
 
+    fn in_domains(domains: &[&str], diskless: &[u32]) -> ClusterState {
+        let mut image = crate::sample::racks(domains, 1).image();
+        (image.pools, image.groups, image.volumes) = Default::default();
+        let nodes = image.nodes.iter_mut().flat_map(|record| &mut record.node);
+        nodes
+            .filter(|node| diskless.contains(&node.id))
+            .flat_map(|node| &mut node.data)
+            .for_each(|data| data.stores.clear());
+        ClusterState::from_image(image).expect("the image is complete")
+    }
+
+    /// Two rooms and a witness had 2, 1 and 0 votes, so the loss of the first room stopped all I/O.
+    #[test]
+    fn a_witness_without_disks_votes_between_two_domains() {
+        let rooms = in_domains(&["a", "a", "b", "b", "witness"], &[5]);
+        assert_eq!(chosen(&rooms, &[1, 2, 3], &[]), [1, 2, 3, 4, 5]);
+        assert_eq!(chosen(&rooms, &[1, 2, 3, 4, 5], &[4]), [1, 3, 5]);
+        let with_workers = in_domains(&["a", "a", "b", "b", "a", "default", "witness"], &[5, 6, 7]);
+        assert_eq!(chosen(&with_workers, &[1, 2, 3], &[]), [1, 2, 3, 4, 7]);
+        let one_room = in_domains(&["a", "a", "a", "b", "c"], &[4, 5]);
+        assert_eq!(chosen(&one_room, &[1, 2, 3], &[]), [1, 2, 3], "its loss takes all data along anyway");
+    }
+
     /// Three workers of Kubernetes had joined first. All I/O stopped when they left.
     #[test]
     fn nodes_without_disks_vote_only_while_fewer_than_three_others_can() {
-        let with_diskless = |nodes, diskless: &[u32]| {
-            let mut image = crate::sample::racks(&vec!["default"; nodes], 1).image();
-            (image.pools, image.groups, image.volumes) = Default::default();
-            let nodes = image.nodes.iter_mut().flat_map(|record| &mut record.node);
-            nodes
-                .filter(|node| diskless.contains(&node.id))
-                .flat_map(|node| &mut node.data)
-                .for_each(|data| data.stores.clear());
-            ClusterState::from_image(image).expect("the image is complete")
-        };
+        let with_diskless = |nodes, diskless: &[u32]| in_domains(&vec!["default"; nodes], diskless);
         let mut state = with_diskless(5, &[1, 2, 3]);
         assert_eq!(chosen(&state, &[1, 2, 3, 4, 5], &[]), [1, 4, 5]);
         assert_eq!(chosen(&with_diskless(5, &[1, 2]), &[1, 2, 3], &[]), [3, 4, 5]);
