@@ -103,6 +103,13 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     browser.click("Overview").and_then(|()| browser.wait_text("main", "All data has the replicas")).unwrap();
     browser.wait_text("main", "web-1:").unwrap();
     writer.stop().unwrap();
+    // Regression: the page called the data safe while all backups failed.
+    let missing = cluster.directory().join("unmounted").display().to_string();
+    cluster
+        .run(&format!("backup schedule create nightly web-1 --node node-001 --repository {missing}"))
+        .unwrap();
+    browser.wait_text(".verdict", "A backup or mirror needs attention").unwrap();
+    cluster.run("backup schedule delete nightly").unwrap();
     cluster.kill_node(2).unwrap();
     for text in ["Yes, but with fewer copies", "node node-003", "NODE_DOWN", "What to do: start the node"] {
         browser.wait_text("main", text).unwrap();

@@ -13,6 +13,15 @@ import { quotaSection } from './access.js';
 
 const FINDINGS_MAX = 30;
 const FORECAST_MS_MAX = 3 * 31536e6;
+const COPY_FINDINGS = [
+  'BACKUP_FAILED',
+  'BACKUP_LATE',
+  'MIRROR_DAMAGED',
+  'MIRROR_DIVERGED',
+  'MIRROR_FAILING',
+  'MIRROR_LATE',
+  'MIRROR_NO_PRIMARY',
+];
 
 /** @type {(status: Status) => Verdict} */
 function verdict({ groups, findings, leader, resync, isStale }) {
@@ -82,6 +91,13 @@ function verdict({ groups, findings, leader, resync, isStale }) {
       `${part(groups.degraded)} lack a replica${groups.lacking_fragments ? ' or fragments' : ''}. No request has waited long.${risk}${end}`,
     ];
   }
+  const stale = findings.filter(({ code }) => COPY_FINDINGS.includes(code));
+  if (stale.length)
+    return [
+      'warning',
+      'A backup or mirror needs attention',
+      `The data in this cluster has all its replicas, but a disaster could lose more than planned. Check ${[...new Set(stale.map(({ object }) => object))].join(', ')}.`,
+    ];
   return [
     'good',
     'Yes',
