@@ -9,6 +9,7 @@ mod ends;
 mod export;
 mod header;
 mod import;
+mod manifest;
 mod options;
 mod qemu;
 mod scratch;

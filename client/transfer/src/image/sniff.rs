@@ -176,7 +176,7 @@ pub fn format(
     }
 }
 
-fn has_ending(name: &str, endings: &[&str]) -> bool {
+pub fn has_ending(name: &str, endings: &[&str]) -> bool {
     let name = name.to_ascii_lowercase();
     endings.iter().any(|ending| name.ends_with(ending))
 }

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use zip::result::ZipError;
 
 use super::ImageFormat;
+use super::manifest::{Checksums, is_manifest};
 use super::scratch::Scratch;
 use super::sniff::{self, Found, HEAD_BYTES, Kind};
 use super::sparse::Expanded;
@@ -94,7 +95,7 @@ impl Unpacker {
             && sniff::kind(&head) == Kind::Zip
             && sniff::is_packed(&name, &head, self.request.format)
         {
-            self.read_zip(&file)?;
+            self.read_zip(&file, &name)?;
         } else {
             self.read(input, &name, None)?;
         }
@@ -125,7 +126,7 @@ impl Unpacker {
                 self.packing.pop();
                 Ok(())
             }
-            Kind::Tar if may_be_archive => self.read_tar(input),
+            Kind::Tar if may_be_archive => self.read_tar(input, name),
             // The directory of a zip archive is at its end.
             Kind::Zip if may_be_archive => {
                 let mut file = self.request.scratch.file()?;
@@ -135,14 +136,15 @@ impl Unpacker {
                     }
                     _ => self.unreadable(error),
                 })?;
-                self.read_zip(&file)
+                self.read_zip(&file, name)
             }
             _ => self.read_file(input, &head, name, member),
         }
     }
 
-    fn read_tar(&mut self, input: Input<'_>) -> Result<(), ImageError> {
+    fn read_tar(&mut self, input: Input<'_>, name: &str) -> Result<(), ImageError> {
         self.packing.push("tar");
+        let mut checksums = Checksums::new(name);
         let mut archive = tar::Archive::new(Watched { input, has_ended: false });
         for entry in archive.entries().map_err(|error| self.unreadable(error))? {
             let mut entry = entry.map_err(|error| self.unreadable(error))?;
@@ -172,7 +174,7 @@ impl Unpacker {
                 Some(bytes) => Box::new(Expanded::new(entry, bytes).map_err(|error| self.unreadable(error))?),
                 None => Box::new(entry),
             };
-            self.read_member(input, &name)?;
+            self.read_member(input, &name, &mut checksums)?;
         }
         let mut rest = archive.into_inner();
         if rest.has_ended {
@@ -181,21 +183,22 @@ impl Unpacker {
         // The checksum of a compressed archive follows its padding.
         io::copy(&mut rest, &mut io::sink()).map_err(|error| self.unreadable(error))?;
         self.packing.pop();
-        Ok(())
+        checksums.check().map_err(|error| self.unreadable(error))
     }
 
-    fn read_zip(&mut self, file: &File) -> Result<(), ImageError> {
+    fn read_zip(&mut self, file: &File, name: &str) -> Result<(), ImageError> {
         self.packing.push("zip");
+        let mut checksums = Checksums::new(name);
         let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(|error| self.of_zip(error))?;
         for index in 0..archive.len() {
             let entry = archive.by_index(index).map_err(|error| self.of_zip(error))?;
             if entry.is_file() {
                 let name = String::from_utf8_lossy(entry.name_raw()).into_owned();
-                self.read_member(Box::new(entry), &name)?;
+                self.read_member(Box::new(entry), &name, &mut checksums)?;
             }
         }
         self.packing.pop();
-        Ok(())
+        checksums.check().map_err(|error| self.unreadable(error))
     }
 
     fn of_zip(&self, error: ZipError) -> ImageError {
@@ -213,9 +216,29 @@ impl Unpacker {
         ImageError::ArchiveUnsupported { image: self.request.image.clone(), what }
     }
 
-    fn read_member(&mut self, input: Input<'_>, name: &str) -> Result<(), ImageError> {
+    fn read_member(
+        &mut self,
+        input: Input<'_>,
+        name: &str,
+        checksums: &mut Checksums,
+    ) -> Result<(), ImageError> {
         let name = name.trim_start_matches("./");
-        self.read(input, name, Some(name))
+        if is_manifest(name) {
+            self.note_other(name);
+            return checksums.read_manifest(name, input).map_err(|error| self.unreadable(error));
+        }
+        let (mut hashed, had_disk) = (checksums.begin(name, input), self.outcome.is_some());
+        self.read(Box::new(&mut hashed), name, Some(name))?;
+        if !had_disk && matches!(self.outcome, Some(Ok(_))) {
+            checksums.end_disk(name, hashed).map_err(|error| self.unreadable(error))?;
+        }
+        Ok(())
+    }
+
+    fn note_other(&mut self, member: &str) {
+        if self.others.len() < NAMES_MAX {
+            self.others.push(member.to_owned());
+        }
     }
 
     /// Passes on a file that has no further layers, if it is the first disk.
@@ -238,9 +261,7 @@ impl Unpacker {
                 image = format!("{member} in {image}");
             }
             (Some(member), _) => {
-                if self.others.len() < NAMES_MAX {
-                    self.others.push(member.to_owned());
-                }
+                self.note_other(member);
                 return Ok(());
             }
         }

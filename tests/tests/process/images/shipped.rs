@@ -116,6 +116,27 @@ fn packed_images_are_unpacked() {
     assert!(read(&cluster, "bytes", 512) == fs::read(cluster.directory().join("a.img.gz")).unwrap()[..512]);
 }
 
+/// Regression: a disk that differed from its manifest was imported.
+#[test]
+fn the_disk_of_an_appliance_must_match_its_manifest() {
+    let (cluster, content) = cluster_with_disk();
+    let make = "echo '<Envelope/>' > a.ovf; cp disk.raw other.raw; printf x | dd of=other.raw seek=9 conv=notrunc status=none";
+    shell(&cluster, make).succeeded().unwrap();
+    for (program, filter, disk, pack) in [
+        ("sha256sum", "gzip", "d.img.gz", "tar -c a.ovf a.mf d.img.gz"),
+        ("sha1sum", "cat", "d.img", "tar -c a.ovf d.img a.mf"),
+        ("sha512sum", "cat", "d.img", "zip -q - a.ovf d.img a.mf"),
+    ] {
+        let good = format!(
+            "{filter} < disk.raw > {disk}; {program} --tag a.ovf {disk} > a.mf; {pack} | {IMPORT} {program} -"
+        );
+        shell(&cluster, &good).succeeded().unwrap();
+        assert!(read(&cluster, program, SIZE) == content, "{pack} differs");
+        let bad = format!("{filter} < other.raw > {disk}; {pack} > a.ova; {IMPORT} vm a.ova");
+        refuse(&cluster, &bad, Code::FileInvalid, &[disk, "manifest"]);
+    }
+}
+
 #[test]
 fn a_volume_grows_with_a_long_stream() {
     let cluster = Cluster::start(1).unwrap();
