@@ -28,7 +28,7 @@ use std::time::SystemTime;
 
 pub use crate::error::backup::{BackupError, Damage, Loss, RepositoryError};
 pub use crate::saved::{PointInfo, SourceKind};
-pub use create::{CreateOptions, Deletions, Plan, Planned, Saved, create, plan};
+pub use create::{CreateOptions, Deletions, Plan, Planned, Saved, create, create_scheduled, plan};
 pub use delete::{DeleteOptions, delete};
 pub use list::{Listing, PointState, list, verify};
 pub use packing::Passphrase;

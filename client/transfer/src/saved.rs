@@ -61,4 +61,6 @@ pub struct PointInfo {
     pub volume_created_unix_ms: u64,
     /// The last point from before each time that the volume has lost data.
     pub before_losses: Vec<String>,
+    /// The schedule that has made it. `None`: a command has, or a release before 0.5.0.
+    pub schedule: Option<String>,
 }

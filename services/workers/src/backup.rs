@@ -69,7 +69,9 @@ pub async fn run(surroundings: Surroundings, schedule: BackupSchedule) {
         Monitor::new(Arc::new(Log(name.clone()))),
         options(schedule.plan.unwrap_or_default(), &surroundings),
     );
-    let (point, problem) = match Box::pin(backup::create(&client, &monitor, options)).await {
+    let (point, problem) = match backup::create_scheduled(&client, &monitor, options, Some(name.clone()))
+        .await
+    {
         Ok(saved) => {
             let problem = saved.iter().find_map(|one| one.problem.as_ref()).map(describe);
             let problem = problem.map(|problem| format!("it is saved, but older points stay: {problem}"));

@@ -110,7 +110,7 @@ pub struct CreateOptions {
     #[arg(long, value_name = "COUNT", default_value_t = backup::CreateOptions::CHAIN_MAX_DEFAULT,
           value_parser = clap::value_parser!(u16).range(1..))]
     chain_max: u16,
-    /// Afterwards, delete the points of each volume that the newest COUNT points do not need [default: keep all]
+    /// Afterwards, delete the points of each volume that the newest COUNT points do not need. Those of schedules stay [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Let --keep also delete the points of other volumes with the same name, such as one that this volume replaces,

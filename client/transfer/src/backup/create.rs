@@ -1,6 +1,6 @@
 //! Makes a backup: takes snapshots, copies their changes, and deletes what is no longer needed.
 //!
-//! The snapshot of a point stays until a later point of that repository has all its volumes.
+//! The snapshot of a point stays until a later point of that repository and maker has all its volumes.
 //!
 //! Invariants
 //! - No point is deleted before the new point exists for all volumes.
@@ -20,7 +20,8 @@ use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeS
 use super::chunks::Target;
 use super::identity::{Identity, SnapshotName, new_point_id};
 use super::packing::{Passphrase, Seal};
-use super::point::{Catalog, FORMAT, OwnValues, PartWriter, Point};
+use super::point::{Catalog, FORMAT, Maker, OwnValues, PartWriter, Point, sealed_throughout};
+use super::prune::last_before_loss;
 use super::repository::{Place, Repository};
 use super::{buckets, files, source};
 use crate::diff::write_changes;
@@ -33,6 +34,8 @@ use crate::saved::{PointInfo, SourceKind};
 
 /// The replicas of a new volume, unless its policy or the configuration names their number.
 const REPLICAS_USUAL: u32 = 2;
+/// A maker loses its snapshot to one that is this much newer. It has probably ended, and its snapshot would grow for good.
+const MAKER_IDLE_MS_MAX: u64 = 40 * 24 * 3600 * 1000;
 
 #[derive(Clone)]
 pub struct CreateOptions {
@@ -44,6 +47,7 @@ pub struct CreateOptions {
     /// Copy all data if a restore would otherwise need more points than this.
     pub chain_max: u16,
     /// Afterwards, delete the points of each volume that this many of its newest do not need. `None`: keep all.
+    /// The points of schedules neither count nor expire.
     pub keep: Option<NonZero<u32>>,
     /// Let `keep` also delete the points of other volumes with the same name, and the last one before a loss of data.
     pub adopt: bool,
@@ -116,6 +120,9 @@ struct Run<'a> {
     repository: Repository,
     identity: Identity,
     options: CreateOptions,
+    maker: Maker,
+    /// The points before the snapshots were taken.
+    earlier: Catalog,
     /// That of the new point.
     id: String,
     /// Whether it only plans, and so takes no snapshots.
@@ -131,8 +138,18 @@ pub fn create<'a>(
     monitor: &'a Monitor,
     options: CreateOptions,
 ) -> Boxed<'a, Result<Vec<Saved>, TransferError>> {
+    create_scheduled(client, monitor, options, None)
+}
+
+/// Like [`create`], for the cluster's schedule of this name. Only that schedule builds on its points, and lets them expire.
+pub fn create_scheduled<'a>(
+    client: &'a ControlClient,
+    monitor: &'a Monitor,
+    options: CreateOptions,
+    schedule: Option<String>,
+) -> Boxed<'a, Result<Vec<Saved>, TransferError>> {
     Box::pin(async move {
-        let run = Run::prepare(client, monitor, options).await?;
+        let run = Run::prepare(client, monitor, options, schedule).await?;
         let (repository, identity, volumes) =
             (run.repository.clone(), run.identity.clone(), &run.options.volumes);
         // A refusal for a later volume would leave points of the first ones, with each repetition.
@@ -176,7 +193,7 @@ pub async fn plan(
     monitor: &Monitor,
     options: CreateOptions,
 ) -> Result<Plan, TransferError> {
-    let run = Run { is_dry: true, ..Run::prepare(client, monitor, options).await? };
+    let run = Run { is_dry: true, ..Run::prepare(client, monitor, options, None).await? };
     let (mut catalog, points) = run.next_points().await?;
     points.iter().for_each(|point| catalog.assume(point.clone()));
     let mut volumes = Vec::new();
@@ -228,12 +245,26 @@ async fn own_values(client: &ControlClient, status: &VolumeStatus) -> Result<Own
     })
 }
 
+/// Refuses the first plain point of an encrypted repository, because the key was probably forgotten.
+fn check_plain(monitor: &Monitor, repository: &Repository, catalog: &Catalog) -> Result<(), TransferError> {
+    if repository.passphrase.is_some() || catalog.points.iter().any(|point| point.seal.is_none()) {
+        return Ok(());
+    }
+    // A folder of another user must not stop the backup.
+    let sealed = sealed_throughout(repository).unwrap_or_else(|cause| {
+        monitor.warn(format_args!("the new points are not encrypted, but others may be: {cause}"));
+        None
+    });
+    sealed.map_or(Ok(()), |point| point.key(repository).map(drop))
+}
+
 impl<'a> Run<'a> {
     /// Names a snapshot, a missing volume, or an unusable or wrong repository before anything changes.
     async fn prepare(
         client: &'a ControlClient,
         monitor: &'a Monitor,
         mut options: CreateOptions,
+        schedule: Option<String>,
     ) -> Result<Self, TransferError> {
         for name in &mut options.volumes {
             *name = source::in_use(client, monitor, name).await?;
@@ -249,17 +280,26 @@ impl<'a> Run<'a> {
         let cluster = client.cluster_status().await?.cluster_id;
         snapshots.extend(source::all_snapshots(client).await?);
         let snapshots = Vec::from_iter(snapshots.iter().map(|one| entry(one).name));
-        let (reader, own, is_new) = (repository.clone(), cluster.clone(), options.new_repository);
-        let monitor_copy = monitor.clone();
-        let identity =
-            unblocked(move || Identity::admit(&monitor_copy, &reader, &own, &volumes, &snapshots, is_new))
-                .await?;
+        let (reader, own, given, monitor_copy) =
+            (repository.clone(), cluster.clone(), options.clone(), monitor.clone());
+        let (identity, earlier) = unblocked(move || {
+            let (catalog, is_new) = (Catalog::read_volumes(&reader, &given.volumes)?, given.new_repository);
+            let identity =
+                Identity::admit(&monitor_copy, (&reader, &catalog), &own, &volumes, &snapshots, is_new)?;
+            if identity.is_written && !given.full {
+                check_plain(&monitor_copy, &reader, &catalog)?;
+            }
+            Ok::<_, TransferError>((identity, catalog))
+        })
+        .await?;
         Ok(Self {
             client,
             monitor,
             cluster,
             repository,
             identity,
+            maker: Maker { schedule, keep: options.keep },
+            earlier,
             options,
             id: new_point_id(),
             is_dry: false,
@@ -269,7 +309,7 @@ impl<'a> Run<'a> {
 
 impl Run<'_> {
     fn snapshot_name(&self, volume: &str) -> String {
-        self.identity.snapshot_name(volume, &self.id)
+        self.identity.snapshot_name(volume, &self.id, &self.maker)
     }
 
     /// Checks that the repository is still there, and reads the points of a volume.
@@ -304,25 +344,53 @@ impl Run<'_> {
         }
     }
 
-    /// Returns the volume's newest point with its snapshot, if the next one can build on them.
+    /// Returns this maker's newest point with its snapshot, if the next one can build on them. `newest` is of any maker.
     ///
     /// An older one will not do: its snapshot was deleted, and returns with later data if the cluster is restored.
+    /// Neither will one whose snapshot another maker may have deleted, or one from before a loss.
     fn base<'a>(
         &self,
         catalog: &'a Catalog,
         newest: &'a Point,
         snapshots: &'a [SnapshotStatus],
     ) -> Option<(&'a Point, &'a SnapshotStatus)> {
-        let is_short = catalog.whole_chain(newest)?.len() < usize::from(self.options.chain_max);
-        Some((newest, snapshot_of(newest, snapshots).filter(|_| is_short && !self.options.full)?))
+        let own = catalog.newest_of(newest, &self.maker)?;
+        let is_current = own.id == newest.id
+            || own.maker.is_some()
+                && newest.created_unix_ms - own.created_unix_ms < MAKER_IDLE_MS_MAX
+                && (&own.before_losses, own.accepted_losses)
+                    == (&newest.before_losses, newest.accepted_losses);
+        let is_short = catalog.whole_chain(own)?.len() < usize::from(self.options.chain_max);
+        Some((own, snapshot_of(own, snapshots).filter(|_| is_current && is_short && !self.options.full)?))
     }
 
-    /// Chooses the key of the next point. Only `full` changes the passphrase of a volume, or ends its encryption.
-    async fn seal_after(&self, newest: Option<&Point>) -> Result<Option<Seal>, TransferError> {
-        let (repository, newest) = (self.repository.clone(), newest.filter(|_| !self.options.full).cloned());
-        unblocked(move || match newest.filter(|point| point.seal.is_some()) {
-            Some(point) => point.key(&repository).map(|_| point.seal),
-            None => Ok(repository.passphrase.as_ref().map(Passphrase::new_seal)),
+    /// Chooses the key of the next point. Only `full` changes the passphrase of a maker, or ends its encryption.
+    ///
+    /// A schedule has no such option, so it may follow a later manual point that is full. A new maker follows `newest`.
+    async fn seal_after(
+        &self,
+        catalog: &Catalog,
+        newest: Option<&Point>,
+    ) -> Result<Option<Seal>, TransferError> {
+        let (mut last, mut manual) = (None, None);
+        if let Some(newest) = newest.filter(|_| !self.options.full) {
+            let own = catalog.newest_of(newest, &self.maker);
+            let is_later = |point: &&Point| {
+                own.is_none_or(|own| point.base.is_none() && point.created_unix_ms > own.created_unix_ms)
+            };
+            manual = catalog.newest_of(newest, &Maker::default()).filter(is_later).cloned();
+            last = Some(own.unwrap_or(newest).clone());
+        }
+        let repository = self.repository.clone();
+        unblocked(move || {
+            let passphrase = repository.passphrase.as_ref();
+            let is_alike =
+                |point: Point| point.key(&repository).is_ok_and(|key| key.is_some() == passphrase.is_some());
+            match last.map(|point| point.key(&repository).map(|_| point.seal)) {
+                Some(Ok(Some(seal))) => Ok(Some(seal)),
+                Some(Err(refusal)) if !manual.is_some_and(is_alike) => Err(refusal),
+                _ => Ok(passphrase.map(Passphrase::new_seal)),
+            }
         })
         .await
     }
@@ -363,17 +431,16 @@ impl Run<'_> {
             if !self.options.full {
                 return Err(BackupError::LostData { volume: volume.to_owned(), loss }.into());
             }
-            // The newest point may be partial or broken, and then an earlier one is the way back.
-            let own = catalog.of(volume).filter(|own| own.volume_created_unix_ms == volume_created_unix_ms);
-            let good =
-                own.rev().find(|own| catalog.whole_chain(own).is_some() && catalog.lacks(own).is_empty());
-            before_losses.extend(good.filter(|good| good.id != point.id).map(|good| good.id.clone()));
-            before_losses.push(point.id.clone());
+            // `catalog` may lack the files of the other volumes.
+            before_losses.extend(last_before_loss(&self.earlier, point));
         }
-        let seal = self.seal_after(newest).await?;
-        let base = newest
-            .filter(|newest| newest.seal == seal)
-            .and_then(|newest| self.base(catalog, newest, snapshots));
+        let base = newest.and_then(|newest| self.base(catalog, newest, snapshots));
+        let seal = self.seal_after(catalog, newest).await?;
+        let base = base.filter(|(point, _)| point.seal == seal);
+        // Other makers may have saved later states while this backup copied its first volumes.
+        let last = catalog
+            .of(volume)
+            .rfind(|point| point.may_be_of(&self.maker) || self.earlier.has(volume, &point.id));
         let is_taken = snapshots.iter().any(|status| entry(status).name == self.snapshot_name(volume));
         if status.has_lost_data && base.is_none() && (is_taken || self.is_dry) {
             self.monitor.warn(format_args!(
@@ -390,7 +457,7 @@ impl Run<'_> {
             id: self.id.clone(),
             base: base.map(|(point, _)| point.id.clone()),
             // The order of the points decides which are kept, so a clock that went back must not change it.
-            created_unix_ms: catalog.of(volume).next_back().map_or(0, |last| last.created_unix_ms + 1),
+            created_unix_ms: last.map_or(0, |last| last.created_unix_ms + 1),
             size_bytes: 0,
             content_id: String::new(),
             policy: has_own_policy.then_some(policy),
@@ -400,6 +467,7 @@ impl Run<'_> {
             parts: Vec::new(),
             tree_part: None,
             seal,
+            maker: Some(self.maker.clone()),
         };
         Ok((point, base.map(|(_, status)| status)))
     }

@@ -2,6 +2,8 @@
 //!
 //! A repository is known by the name of its file `.xsan/ID`. Commands that begin it together each write one.
 //! The cluster remembers it in the snapshot of the last point: `backup-PLACE-ID-POINT`. `PLACE` is a hash of the address.
+//! A schedule replaces the second half of `ID` with a hash of its name. So its snapshot is known before its point exists.
+//! The form stays, because release 0.4.0 must recognise the snapshots of running backups too.
 //! Release 0.3.0 wrote no such file, and its snapshots are `backup-PLACE-POINT`.
 //!
 //! Invariant: once the volumes or the place have had a backup, only the operator makes another repository known.
@@ -11,7 +13,7 @@ use xsan_common::host::random;
 use xsan_protocol::proto::Volume;
 
 use super::packing::sha256;
-use super::point::{Catalog, has_points, is_hex, is_point_id};
+use super::point::{Catalog, Maker, has_points, is_hex, is_point_id};
 use super::repository::Repository;
 use crate::error::TransferError;
 use crate::error::backup::RepositoryError;
@@ -22,6 +24,8 @@ const FOLDER: &str = ".xsan";
 const TEXT: &[u8] = b"The name of this file identifies a repository of xsan-cli backup.\n";
 const PLACE_DIGITS: usize = 6;
 const ID_DIGITS: usize = 12;
+const TAG_DIGITS: usize = 6;
+
 /// The parts of the name of a snapshot that a backup has taken.
 pub struct SnapshotName<'a> {
     pub volume: &'a str,
@@ -29,6 +33,10 @@ pub struct SnapshotName<'a> {
     /// `None`: release 0.3.0 has taken it.
     repository: Option<&'a str>,
     pub point: &'a str,
+}
+
+fn tag(maker: &Maker) -> Option<String> {
+    maker.schedule.as_ref().map(|name| sha256(name.as_bytes())[..TAG_DIGITS].to_owned())
 }
 
 /// Returns an id such as `20261121-043000-7c1e`.
@@ -48,6 +56,11 @@ impl<'a> SnapshotName<'a> {
             _ => (None, rest),
         };
         is_point_id(point).then_some(Self { volume, place, repository, point })
+    }
+
+    /// Whether it was taken for the repository with these ids.
+    fn is_for(&self, ids: &[String]) -> bool {
+        self.repository.is_some_and(|own| ids.iter().any(|id| id.starts_with(&own[..ID_DIGITS - TAG_DIGITS])))
     }
 }
 
@@ -76,7 +89,7 @@ impl Identity {
     /// `is_new`: the operator has said so.
     pub fn admit(
         monitor: &Monitor,
-        repository: &Repository,
+        (repository, catalog): (&Repository, &Catalog),
         cluster: &str,
         volumes: &[Volume],
         snapshots: &[String],
@@ -84,8 +97,6 @@ impl Identity {
     ) -> Result<Self, TransferError> {
         let (mut place, mut ids) = (sha256(repository.address().as_bytes()), read_ids(repository)?);
         place.truncate(PLACE_DIGITS);
-        let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.clone()));
-        let catalog = Catalog::read_volumes(repository, &names)?;
         let taken = || snapshots.iter().filter_map(|name| SnapshotName::parse(name));
         let is_saved = |volume: &Volume| {
             // A volume that was replaced has taken the snapshots with it.
@@ -94,10 +105,9 @@ impl Identity {
                     || point.cluster.as_deref() == Some(cluster)
             })
         };
-        let is_known = volumes.iter().any(is_saved)
-            || taken().any(|name| ids.iter().any(|id| name.repository == Some(id.as_str())));
+        let is_known = volumes.iter().any(is_saved) || taken().any(|name| name.is_for(&ids));
         let earlier = taken()
-            .filter(|name| name.place == place || names.iter().any(|volume| volume == name.volume))
+            .filter(|name| name.place == place || volumes.iter().any(|volume| volume.name == name.volume))
             .max_by_key(|name| (name.place == place, name.point));
         if is_known && is_new {
             monitor.warn(format_args!(
@@ -139,13 +149,27 @@ impl Identity {
         Err(repository.error(RepositoryError::Changed { is_replaced: !ids.is_empty() }))
     }
 
-    pub fn snapshot_name(&self, volume: &str, point: &str) -> String {
-        format!("{volume}@backup-{}-{}-{point}", self.place, self.ids[0])
+    pub fn snapshot_name(&self, volume: &str, point: &str, maker: &Maker) -> String {
+        let tag = tag(maker).unwrap_or_default();
+        format!("{volume}@backup-{}-{}{tag}-{point}", self.place, &self.ids[0][..ID_DIGITS - tag.len()])
+    }
+
+    /// Whether a snapshot has the name that this maker would give it. Those of earlier releases count as manual.
+    pub fn is_of(&self, name: &SnapshotName, maker: &Maker) -> bool {
+        match tag(maker) {
+            Some(tag) => name.repository.is_some_and(|id| id.ends_with(&tag)),
+            None => !name.is_for(&self.ids) || self.ids.iter().any(|id| name.repository == Some(id.as_str())),
+        }
+    }
+
+    /// Whether a snapshot was taken for another repository at another place.
+    pub fn is_unrelated(&self, name: &SnapshotName) -> bool {
+        name.place != self.place && !name.is_for(&self.ids)
     }
 
     /// Whether a snapshot was taken for this repository at this place. A copy at another place has its own.
     pub fn has_taken(&self, name: &SnapshotName) -> bool {
-        name.place == self.place && self.ids.iter().any(|id| name.repository == Some(id.as_str()))
+        name.place == self.place && name.is_for(&self.ids)
     }
 }
 
@@ -159,8 +183,9 @@ mod tests {
     const POINT: &str = "20261121-043000-7c1e";
 
     fn admit(repository: &Repository, volume: &str, snapshots: &[String]) -> Result<Identity, Code> {
+        let catalog = Catalog::read(repository, Some(volume)).expect("readable");
         let volume = Volume { name: volume.to_owned(), created_unix_ms: 7, ..Volume::default() };
-        Identity::admit(&Monitor::default(), repository, "lab", &[volume], snapshots, false)
+        Identity::admit(&Monitor::default(), (repository, &catalog), "lab", &[volume], snapshots, false)
             .map_err(|error| error.code())
     }
 
@@ -171,7 +196,8 @@ mod tests {
             .each_ref()
             .map(|one| Repository::from(crate::backup::repository::Files::Directory(one.path().into())));
         let identity = admit(&first, "vm", &["vm@backup-of-monday".to_owned()]).expect("the first backup");
-        let taken = [identity.snapshot_name("vm", POINT)];
+        let taken =
+            [identity.snapshot_name("vm", POINT, &Maker { schedule: Some("nightly".into()), keep: None })];
         for (repository, volume) in [(&first, "vm"), (&first, "other"), (&second, "vm")] {
             assert_eq!(admit(repository, volume, &taken).err(), Some(Code::RepositoryMissing));
         }
@@ -189,6 +215,22 @@ mod tests {
         );
         point("vm", POINT, 7).commit(&second).expect("writable");
         assert!(admit(&second, "vm", &taken).is_ok(), "it has a point of this volume");
+    }
+
+    #[test]
+    fn the_name_of_a_snapshot_shows_its_maker_and_its_repository() {
+        let identity =
+            Identity { place: "0a1b2c".into(), ids: vec!["0123456789ab".into()], is_written: true };
+        let makers = [None, Some("nightly"), Some("hourly")]
+            .map(|name| Maker { schedule: name.map(String::from), keep: None });
+        for maker in &makers {
+            let text = identity.snapshot_name("vm", POINT, maker);
+            let name = SnapshotName::parse(&text).expect("of a backup");
+            assert!(identity.has_taken(&name));
+            assert!(
+                makers.iter().all(|other| identity.is_of(&name, other) == (other.schedule == maker.schedule))
+            );
+        }
     }
 
     #[test]
@@ -211,7 +253,7 @@ mod tests {
             ["a", "b"].map(|volume| (volume, admit(&repository, volume, &[]).expect("the first backup")));
         both.iter().for_each(|(_, identity)| identity.write(&repository).expect("writable"));
         for (volume, identity) in both {
-            let taken = [identity.snapshot_name(volume, POINT)];
+            let taken = [identity.snapshot_name(volume, POINT, &Maker::default())];
             let next = admit(&repository, volume, &taken).expect("known");
             assert!(identity.check(&repository).is_ok());
             assert!(next.has_taken(&SnapshotName::parse(&taken[0]).expect("of a backup")));

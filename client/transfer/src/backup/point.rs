@@ -17,6 +17,7 @@
 mod catalog;
 
 use std::io::{self, Cursor, Read, Write};
+use std::num::NonZero;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::aead::LessSafeKey;
@@ -76,6 +77,18 @@ pub struct Point {
     /// `None`: its parts are not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seal: Option<Seal>,
+    /// Releases before 0.5.0 did not write it.
+    #[serde(default)]
+    pub maker: Option<Maker>,
+}
+
+/// A schedule, or all manual backups together. Each maker has its own chains and snapshots, and its own rule.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Maker {
+    pub schedule: Option<String>,
+    /// `None`: it keeps all points.
+    pub keep: Option<NonZero<u32>>,
 }
 
 /// The values that protect a volume more than its policy does.
@@ -129,6 +142,25 @@ pub fn has_points(repository: &Repository) -> Result<bool, TransferError> {
     Ok(repository.list(None)?.iter().any(|(name, _)| is_point(name)))
 }
 
+/// Returns an encrypted point if no volume has a plain one as its newest.
+pub fn sealed_throughout(repository: &Repository) -> Result<Option<Point>, TransferError> {
+    let mut names = Vec::from_iter(
+        repository.list(None)?.into_iter().map(|(name, _)| name).filter(|name| is_point(name)),
+    );
+    names.sort();
+    let mut sealed = None;
+    for name in names.chunk_by(|a, b| a.split('/').next() == b.split('/').next()).filter_map(<[String]>::last)
+    {
+        // The file may belong to another user or a later release. That must not stop the backups of other volumes.
+        let content = repository.get(name).ok().flatten();
+        match content.and_then(|content| Point::decode(repository, name, &content).ok()?) {
+            Some(point) if point.seal.is_none() => return Ok(None),
+            point => sealed = point.or(sealed),
+        }
+    }
+    Ok(sealed)
+}
+
 /// Whether a point has its last file. Unlike a catalog, it does not trust a list, which may be outdated.
 pub fn exists(repository: &Repository, volume: &str, id: &str) -> Result<bool, TransferError> {
     Ok(repository.get(&(stem(volume, id) + ENDING))?.is_some())
@@ -157,6 +189,11 @@ impl Point {
     /// As `VOLUME@POINT`.
     pub fn name(&self) -> String {
         format!("{}@{}", self.volume, self.id)
+    }
+
+    /// Whether this maker has made it, or may have made it under an earlier release.
+    pub fn may_be_of(&self, maker: &Maker) -> bool {
+        self.maker.as_ref().is_none_or(|own| own.schedule == maker.schedule)
     }
 
     fn file(&self) -> String {
@@ -373,6 +410,7 @@ impl PointInfo {
             cluster: point.cluster.clone(),
             volume_created_unix_ms: point.volume_created_unix_ms,
             before_losses: point.before_losses.clone(),
+            schedule: point.maker.as_ref().and_then(|maker| maker.schedule.clone()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Chooses the points that `--keep` deletes. It changes nothing, so a dry run shows the same.
 //!
 //! Invariants
+//! - Only the rule of its maker deletes a point. One without a maker goes when every rule lets it.
 //! - The newest points that have all volumes of the command stay, however many later ones lack a volume.
 //! - A point stays while one that stays builds on it, while a restore reads it, or while the newest point of
 //!   another volume needs it.
@@ -8,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::point::{Catalog, Point};
+use super::point::{Catalog, Maker, Point};
 
 #[derive(Default)]
 pub struct Surplus {
@@ -20,32 +21,86 @@ pub struct Surplus {
     pub notes: Vec<String>,
 }
 
-/// `new` is the newest point of its volume. The catalog has all its volumes, and the files of their companions.
-pub fn surplus(catalog: &Catalog, new: &Point, keep: usize, adopts: bool) -> Surplus {
-    let (volume, mut notes) = (&new.volume, Vec::new());
+/// A maker, with the volumes that it saves together.
+#[derive(Clone)]
+pub struct Rule {
+    pub maker: Maker,
+    pub volumes: Vec<String>,
+}
+
+impl Rule {
+    fn of(point: &Point) -> Option<Self> {
+        Some(Self { maker: point.maker.clone()?, volumes: point.volumes.clone() })
+    }
+
+    /// The time of the oldest of `points` that it needs. `None`: it needs all, and has room for more.
+    ///
+    /// Younger points stay even if they are broken, because they may still be repaired from a copy.
+    fn oldest_ms(&self, catalog: &Catalog, points: &[&Point]) -> Option<u64> {
+        let keep = self.maker.keep?.get() as usize;
+        let is_whole = |volume: &String, id: &str| match catalog.find(volume, id) {
+            Some(point) => catalog.whole_chain(point).is_some(),
+            // The catalog has only the names of the files of this volume.
+            None => catalog.has(volume, id) && catalog.of(volume).next().is_none(),
+        };
+        let whole = || {
+            points
+                .iter()
+                .rev()
+                .filter(|point| point.may_be_of(&self.maker) && is_whole(&point.volume, &point.id))
+        };
+        whole().nth(keep - 1)?;
+        let complete = whole().filter(|point| self.volumes.iter().all(|volume| is_whole(volume, &point.id)));
+        let kept =
+            whole().take(keep).chain(complete.take(keep)).flat_map(|point| catalog.chain(point)).flatten();
+        kept.map(|point| point.created_unix_ms).min()
+    }
+}
+
+fn counted(count: usize) -> String {
+    if count == 1 { "1 point".to_owned() } else { format!("{count} points") }
+}
+
+/// `new` is the newest point of its maker, and has the rule. The catalog has all its volumes, and the files of their companions.
+///
+/// `schedules` may have made the points without a maker. `None`: they are unknown.
+pub fn surplus(catalog: &Catalog, new: &Point, schedules: Option<&[Rule]>, adopts: bool) -> Surplus {
+    let (volume, rule, mut notes) =
+        (&new.volume, Rule::of(new).expect("a new point has a maker"), Vec::new());
     let is_own = |point: &&Point| adopts || point.volume_created_unix_ms == new.volume_created_unix_ms;
     let (own, foreign): (Vec<_>, Vec<_>) = catalog.of(volume).partition(is_own);
-    if !foreign.is_empty() {
-        let points = match foreign.len() {
-            1 => "1 point".to_owned(),
-            count => format!("{count} points"),
-        };
+    let adoptable = foreign.iter().filter(|point| point.may_be_of(&Maker::default())).count();
+    if adoptable > 0 {
+        let points = counted(adoptable);
         notes.push(format!("without --adopt, --keep spares {points} of another volume named {volume}"));
     }
-    let is_whole = |volume: &String, id: &str| {
-        catalog.find(volume, id).is_some_and(|point| catalog.whole_chain(point).is_some())
-    };
-    let whole = || own.iter().rev().copied().filter(|point| is_whole(volume, &point.id));
-    if whole().count() < keep {
+    let Some(oldest_ms) = rule.oldest_ms(catalog, &own) else {
         return Surplus { notes, ..Surplus::default() };
-    }
-    let complete = whole().filter(|point| new.volumes.iter().all(|volume| is_whole(volume, &point.id)));
+    };
     let chain = |point| catalog.chain(point).unwrap_or_else(|_| vec![point]);
-    let kept = whole().take(keep).chain(complete.take(keep)).flat_map(chain);
-    let oldest_ms = kept.map(|point| point.created_unix_ms).min().unwrap_or(0);
-    // A broken point that is younger than a kept one may still be repaired from a copy.
-    let younger = own.iter().copied().filter(|point| point.created_unix_ms >= oldest_ms);
-    let mut needed: BTreeSet<&String> = younger.flat_map(chain).map(|point| &point.id).collect();
+    // An earlier release may still write points. They must not displace those of this maker.
+    let with_makers = Vec::from_iter(own.iter().copied().filter(|point| point.maker.is_some()));
+    let own_ms = rule.oldest_ms(catalog, &with_makers).unwrap_or(0);
+    let kept = own.iter().copied().filter(|point| {
+        !point.may_be_of(&rule.maker)
+            || point.created_unix_ms >= if point.maker.is_some() { own_ms } else { oldest_ms }
+    });
+    let mut needed: BTreeSet<&String> = kept.flat_map(chain).map(|point| &point.id).collect();
+    let manual =
+        own.iter().rev().filter_map(|point| Rule::of(point)).find(|rule| rule.maker.schedule.is_none());
+    let shared_ms = schedules.map_or(0, |schedules| {
+        let rules = schedules.iter().chain(&manual);
+        rules.map(|rule| rule.oldest_ms(catalog, &own).unwrap_or(0)).fold(oldest_ms, u64::min)
+    });
+    let shared =
+        own.iter().copied().filter(|point| point.maker.is_none() && point.created_unix_ms >= shared_ms);
+    let spared = shared.flat_map(chain).filter(|point| needed.insert(&point.id)).count();
+    if spared > 0 {
+        let points = counted(spared);
+        notes.push(format!(
+            "--keep spares {points} of {volume} from an earlier release, which another rule may need; see backup delete"
+        ));
+    }
     // The volumes of one command are restored together, so a loss of one spares the point of all.
     let companions = new.volumes.iter().filter_map(|volume| catalog.find(volume, &new.id));
     let before_losses = BTreeSet::from_iter(companions.chain([new]).flat_map(|point| &point.before_losses));
@@ -73,6 +128,20 @@ pub fn surplus(catalog: &Catalog, new: &Point, keep: usize, adopts: bool) -> Sur
     Surplus { points, expired_before, notes }
 }
 
+/// The ids of the points to spare after a loss of data: the last good one of each maker, and then `newest`.
+///
+/// The newest point may be broken, or lack the volumes that another maker saves with it.
+pub fn last_before_loss(catalog: &Catalog, newest: &Point) -> Vec<String> {
+    let mut makers = BTreeSet::new();
+    let good = catalog.of(&newest.volume).rev().filter(|point| {
+        point.volume_created_unix_ms == newest.volume_created_unix_ms
+            && catalog.whole_chain(point).is_some()
+            && catalog.lacks(point).is_empty()
+            && makers.insert(point.maker.as_ref().and_then(|maker| maker.schedule.clone()))
+    });
+    good.filter(|point| point.id != newest.id).chain([newest]).map(|point| point.id.clone()).collect()
+}
+
 /// Checks a point of `surplus` against a later listing. A restore, a backup or a deletion may have come between.
 pub fn is_still_surplus(catalog: &Catalog, volume: &str, (id, new): (&str, &str), now_unix_ms: u64) -> bool {
     let is_whole = |point| catalog.whole_chain(point).is_some();
@@ -91,7 +160,17 @@ mod tests {
     /// A `!` says that `b` has lost data after the first run.
     /// A `?` says that a restore reads its point.
     /// Returns the numbers of the runs whose points of `a` are deleted after the last one.
-    fn deleted(runs: &[&str], keep: usize) -> String {
+    /// A run that begins with `MAKER/` is of that schedule, or of an earlier release if that is `old`.
+    fn deleted(runs: &[&str], keep: u32) -> String {
+        deleted_beside(runs, keep, Some(&[]))
+    }
+
+    fn deleted_beside(runs: &[&str], keep: u32, schedules: Option<&[Rule]>) -> String {
+        let catalog = catalog_after(runs, keep);
+        surplus(&catalog, catalog.of("a").last().expect("a point"), schedules, false).points.concat()
+    }
+
+    fn catalog_after(runs: &[&str], keep: u32) -> Catalog {
         let directory = tempfile::tempdir().expect("a directory");
         let repository =
             Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
@@ -99,6 +178,8 @@ mod tests {
             |text: &str| Vec::from_iter(text.chars().filter(char::is_ascii_alphabetic).map(String::from));
         let mut volumes = Vec::new();
         for (number, run) in runs.iter().enumerate() {
+            let (schedule, run) = run.split_once('/').map_or((None, *run), |(name, rest)| (Some(name), rest));
+            let maker = Maker { schedule: schedule.map(String::from), keep: keep.try_into().ok() };
             let (named, saved) = run.split_once(':').expect("two parts");
             volumes = letters(named);
             for volume in letters(saved) {
@@ -111,6 +192,7 @@ mod tests {
                     created_unix_ms,
                     volumes,
                     before_losses,
+                    maker: (schedule != Some("old")).then(|| maker.clone()),
                     ..point(&volume, &number.to_string(), 0)
                 };
                 point.commit(&repository).expect("writable");
@@ -119,8 +201,47 @@ mod tests {
                 }
             }
         }
-        let catalog = Catalog::read_volumes(&repository, &volumes).expect("readable");
-        surplus(&catalog, catalog.of("a").last().expect("a point"), keep, false).points.concat()
+        Catalog::read_volumes(&repository, &volumes).expect("readable")
+    }
+
+    #[test]
+    fn a_loss_spares_the_last_complete_point_of_each_maker() {
+        let catalog = catalog_after(&["night/ab:ab", "night/ab:ab", "night/ab:a", "hour/a:a", "hour/a:a"], 1);
+        assert_eq!(last_before_loss(&catalog, catalog.of("a").last().expect("a point")), ["1", "4"]);
+    }
+
+    /// Regression: `hourly --keep 2` deleted all points of `nightly --keep 30`.
+    #[test]
+    fn a_rule_counts_and_deletes_only_the_points_of_its_maker() {
+        let runs = ["night/a:a", "a:a", "hour/a:a", "hour/a:a", "a:a", "night/a:a"];
+        for (last, expired) in [("night/a:a", "0"), ("a:a", "1"), ("hour/a:a", "2")] {
+            assert_eq!(deleted(&[&runs[..], &[last]].concat(), 2), expired);
+        }
+    }
+
+    #[test]
+    fn a_point_without_a_maker_goes_when_every_rule_lets_it() {
+        let night = |keep: u32, volumes: &[&str]| {
+            let maker = Maker { schedule: Some("night".into()), keep: keep.try_into().ok() };
+            [Rule { maker, volumes: volumes.iter().map(ToString::to_string).collect() }]
+        };
+        let runs = ["old/ab:ab", "old/ab:ab", "old/a:a", "old/a:a", "night/ab:ab", "hour/a:a", "hour/a:a"];
+        assert_eq!(deleted(&runs, 1), "53210");
+        assert_eq!(deleted(&["night/a:a", "old/a:a", "old/a:a", "night/a:a"], 2), "1");
+        assert_eq!(deleted_beside(&runs, 1, Some(&night(2, &["a"]))), "5210");
+        assert_eq!(deleted_beside(&runs, 1, Some(&night(2, &["a", "b"]))), "50");
+        assert_eq!(deleted_beside(&runs, 1, Some(&night(0, &["a"]))), "5");
+        assert_eq!(deleted_beside(&runs, 1, None), "5");
+        assert_eq!(
+            deleted(&["old/a:a", "old/a:a", "a:a", "hour/a:a", "hour/a:a"], 2),
+            "0",
+            "manual backups have a rule too"
+        );
+        assert_eq!(
+            deleted(&["old/a:a", "old/a:a", "night/a:a+", "hour/a:a"], 1),
+            "0",
+            "the second is a base"
+        );
     }
 
     #[test]

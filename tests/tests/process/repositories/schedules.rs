@@ -42,6 +42,11 @@ fn a_schedule_makes_encrypted_points_and_reports_its_failures() {
     };
     assert_refused("restore vm --name copy", Code::PassphraseNeeded);
     assert_refused("create vm", Code::PassphraseNeeded);
+    // Regression: a further volume got plain points.
+    cluster.create_volume("db", "4MiB", 1).unwrap();
+    assert_refused("create db", Code::PassphraseNeeded);
+    plain.run(&cluster, "create db --full");
+    plain.run(&cluster, "create db");
     keyed.assert_restores(&cluster, &second, &[content, vec![0; 12 * MIB]].concat());
 
     // The disk of the repository is no longer mounted.
@@ -60,4 +65,45 @@ fn a_schedule_makes_encrypted_points_and_reports_its_failures() {
     assert_refused(&format!("delete vm@{second} --yes"), Code::PointNeeded);
     plain.run(&cluster, &format!("delete vm@{second} --with-later --yes"));
     assert_eq!(keyed.verify(&cluster).last(), Some(&first));
+}
+
+/// Regression: `hourly --keep 2` deleted all points of `nightly --keep 30`, and the snapshots of its running backup.
+#[test]
+fn schedules_and_commands_that_share_a_repository_keep_their_own_points() {
+    let cluster = start_with_volume("4MiB");
+    cluster.create_volume("log", "16MiB", 1).unwrap();
+    let (repository, _) = Repository::directory(&cluster);
+    let run = |line: &str| repository.run(&cluster, line);
+    repository.create(&cluster, "");
+    run("schedule create nightly log vm --node node-001 --every 366d --keep 30");
+    run("schedule create hourly vm --node node-001 --every 366d --keep 2 --chain-max 1");
+    let mut nights = Vec::new();
+    for round in 0..3 {
+        cluster.fill(0, "log", 16 * MIB, round).unwrap();
+        cluster.fill(0, "vm", (3 - round as usize) * MIB, round).unwrap();
+        let night = std::thread::scope(|scope| {
+            scope.spawn(|| [run("schedule run hourly"), run("create vm --full --keep 1")]);
+            run("schedule run nightly")["point"].as_str().unwrap().to_owned()
+        });
+        nights.push((night, cluster.content(0, "vm", 4 * MIB).unwrap()));
+    }
+    let points = run("verify vm")["points"].take();
+    let of = |maker| {
+        Vec::from_iter(points.as_array().unwrap().iter().filter(|one| one["schedule"].as_str() == maker))
+    };
+    assert_eq!([of(Some("hourly")).len(), of(None).len()], [2, 1], "{points:#}");
+    assert!(of(Some("nightly")).windows(2).all(|pair| pair[1]["base"] == pair[0]["point"]), "{points:#}");
+    nights.iter().for_each(|(point, content)| repository.assert_restores(&cluster, point, content));
+    let snapshots = cluster.cli_json(&["snapshot", "list", "vm"]).unwrap();
+    assert_eq!(snapshots.as_array().unwrap().len(), 3, "each maker keeps one: {snapshots}");
+
+    // Regression: one encrypted point stopped the plain schedules of its volume.
+    let key = cluster.directory().join("key").display().to_string();
+    fs::write(&key, PASSPHRASE).unwrap();
+    run(&format!("create vm --key-file {key}"));
+    run("schedule run hourly");
+    repository
+        .run_under(&[], &cluster, "create vm")
+        .succeeded()
+        .expect_err("the manual points are encrypted");
 }

@@ -71,7 +71,7 @@ pub struct CreateOptions {
     /// health warns when the last good backup is older [default: one and a half periods, and 10min]
     #[arg(long, value_name = "TIME", value_parser = values::interval)]
     late_after: Option<Duration>,
-    /// After each backup, delete the points that the newest COUNT points do not need [default: keep all]
+    /// After each backup, delete the points of this schedule that its newest COUNT points do not need [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// Copy all data if a restore would otherwise need more points than this

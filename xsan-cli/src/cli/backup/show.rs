@@ -12,6 +12,7 @@ fn view(point: &PointInfo) -> Value {
         "volume": point.volume, "point": point.id, "base": point.base, "created_unix_ms": point.created_unix_ms,
         "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes, "cluster": point.cluster,
         "volume_created_unix_ms": point.volume_created_unix_ms, "is_encrypted": point.is_encrypted,
+        "schedule": point.schedule,
     })
 }
 
@@ -126,6 +127,10 @@ pub fn listing(listing: &Listing, is_verified: bool) -> String {
 }
 
 fn points(states: &[PointState], is_verified: bool) -> String {
+    let mut columns =
+        vec![Text("POINT"), Text("TIME"), Text("KIND"), Number("SIZE"), Number("STORED"), Text("STATE")];
+    let has_schedules = states.iter().any(|state| state.point.schedule.is_some());
+    columns.extend(has_schedules.then_some(Text("SCHEDULE")));
     let rows = states.iter().map(|PointState { point, is_restorable, lacks }| {
         let state = match (is_restorable, is_verified) {
             (false, _) => "broken".to_owned(),
@@ -133,14 +138,16 @@ fn points(states: &[PointState], is_verified: bool) -> String {
             (true, true) => "verified".to_owned(),
             (true, false) => "complete".to_owned(),
         };
-        vec![
+        let mut row = vec![
             format!("{}@{}", point.volume, point.id),
             time(point.created_unix_ms),
             if point.base.is_some() { "changes" } else { "full" }.to_owned(),
             Amount(point.size_bytes).to_string(),
             Amount(point.stored_bytes).to_string(),
             if point.before_losses.is_empty() { state } else { state + ", after a loss" },
-        ]
+        ];
+        row.extend(has_schedules.then(|| point.schedule.as_deref().unwrap_or("-").to_owned()));
+        row
     });
-    table(&[Text("POINT"), Text("TIME"), Text("KIND"), Number("SIZE"), Number("STORED"), Text("STATE")], rows)
+    table(&columns, rows)
 }

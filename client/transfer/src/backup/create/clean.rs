@@ -3,17 +3,20 @@
 //! Invariants
 //! - Until the new point has all volumes, every point stays, and so does the snapshot of each complete one.
 //! - The parts of an unfinished point are deleted only after its snapshot. A command that loses its snapshot fails.
+//! - The snapshots of another maker stay for `MAKER_IDLE_MS_MAX`. So the backups of two makers can overlap.
 
 use std::collections::BTreeSet;
+use std::num::NonZero;
 
 use xsan_protocol::error::Code;
 
-use super::{Deletions, Run, entry};
+use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry};
 use crate::backup::identity::SnapshotName;
-use crate::backup::point::{Catalog, Point, delete_versions, exists};
-use crate::backup::prune::{Surplus, is_still_surplus, surplus};
+use crate::backup::point::{Catalog, Maker, Point, delete_versions, exists};
+use crate::backup::prune::{Rule, Surplus, is_still_surplus, surplus};
 use crate::backup::{now_unix_ms, source};
 use crate::error::TransferError;
+use crate::exact::is_upgraded;
 use crate::job::unblocked;
 use crate::monitor::Notice;
 
@@ -58,6 +61,8 @@ impl Run<'_> {
         let own = names.iter().position(|name| *name == self.snapshot_name(volume));
         // A later command may have deleted this one's snapshot.
         let earlier_count = own.unwrap_or(if self.is_dry { names.len() } else { 0 });
+        let taken_ms = |index: usize| entry(&snapshots[index]).created_unix_ms;
+        let now_ms = own.map_or_else(now_unix_ms, taken_ms);
         let mut plan = Cleanup { unfinished: catalog.unfinished(volume), ..Cleanup::default() };
         for (index, name) in names.iter().enumerate() {
             let Some(taken) = SnapshotName::parse(name) else { continue };
@@ -71,17 +76,52 @@ impl Run<'_> {
                                 .is_some_and(|point| !catalog.lacks(point).is_empty())
                     }
                 };
-            if is_needless && index < earlier_count {
+            let is_own = self.identity.is_of(&taken, &self.maker)
+                || catalog.find(volume, taken.point).is_some_and(|point| point.may_be_of(&self.maker))
+                || now_ms.saturating_sub(taken_ms(index)) >= MAKER_IDLE_MS_MAX;
+            if is_needless && is_own && index < earlier_count {
                 plan.snapshots.push(name.clone());
             } else {
                 plan.unfinished.remove(taken.point);
             }
         }
-        if let (Some(new), Some(keep)) = (new, self.options.keep) {
-            plan.surplus = surplus(catalog, new, keep.get() as usize, self.options.adopt);
+        if let Some(new) = new.filter(|_| self.options.keep.is_some()) {
+            let schedules = match catalog.of(volume).any(|point| point.maker.is_none()) {
+                true => self.schedules(volume, &names).await?,
+                false => Some(Vec::new()),
+            };
+            plan.surplus = surplus(catalog, new, schedules.as_deref(), self.options.adopt);
             plan.surplus.notes.iter().for_each(|text| self.monitor.note(text));
         }
         Ok(plan)
+    }
+
+    /// The rules of the schedules that may save the volume in this repository. `None`: the caller may not see them.
+    ///
+    /// A repository has many addresses. So only the snapshots of a schedule prove that it uses another one.
+    async fn schedules(
+        &self,
+        volume: &str,
+        snapshots: &[String],
+    ) -> Result<Option<Vec<Rule>>, TransferError> {
+        if !is_upgraded(self.client).await? {
+            return Ok(Some(Vec::new()));
+        }
+        let schedules = match self.client.list_backup_schedules().await {
+            Err(error) if error.code() == Code::Denied => return Ok(None),
+            reply => reply?.schedules,
+        };
+        let rules = schedules.into_iter().filter_map(|schedule| schedule.plan).map(|plan| Rule {
+            maker: Maker { schedule: Some(plan.name), keep: NonZero::new(plan.keep) },
+            volumes: plan.volumes,
+        });
+        let applies = |rule: &Rule| {
+            let taken = snapshots.iter().filter_map(|name| SnapshotName::parse(name));
+            let taken = Vec::from_iter(taken.filter(|name| self.identity.is_of(name, &rule.maker)));
+            rule.volumes.iter().any(|named| named == volume)
+                && (taken.is_empty() || !taken.iter().all(|name| self.identity.is_unrelated(name)))
+        };
+        Ok(Some(rules.filter(applies).collect()))
     }
 
     /// Cleans up for each volume that has a new point. Returns the deletions in the same order.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ENDING, Part, Point, READING_ENDING, folder, id_of, is_point, stem};
+use super::{ENDING, Maker, Part, Point, READING_ENDING, folder, id_of, is_point, stem};
 use crate::backup::repository::Repository;
 use crate::backup::stored::Listed;
 use crate::error::TransferError;
@@ -100,6 +100,13 @@ impl Catalog {
     /// The points of a volume, the oldest first.
     pub fn of<'a>(&'a self, volume: &'a str) -> impl DoubleEndedIterator<Item = &'a Point> {
         self.points.iter().filter(move |point| point.volume == volume)
+    }
+
+    /// The newest point that may be of this maker, among those of the same volume as `like`.
+    pub fn newest_of<'a>(&'a self, like: &'a Point, maker: &Maker) -> Option<&'a Point> {
+        self.of(&like.volume).rfind(|point| {
+            point.volume_created_unix_ms == like.volume_created_unix_ms && point.may_be_of(maker)
+        })
     }
 
     pub fn find(&self, volume: &str, id: &str) -> Option<&Point> {

@@ -24,6 +24,7 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         parts: Vec::new(),
         tree_part: None,
         seal: None,
+        maker: None,
     }
 }
 
