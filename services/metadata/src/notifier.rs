@@ -1,8 +1,10 @@
 //! Delivers the notices of one object store to their webhooks, while this process runs its service.
 //!
-//! Each webhook gets one notice at a time, in order, as the JSON of S3's events. A failed one is repeated for ever.
+//! Each webhook gets one notice at a time, in order, as the JSON of S3's events. A failed one is repeated.
 //!
-//! Invariant: a notice is dropped only after its webhook has answered with success, or was deleted.
+//! Invariant: a notice is dropped only if its webhook has taken it, was deleted, or refuses it while it takes a later one.
+
+mod round;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,9 +20,10 @@ use xsan_meta_core::proto::{DropNotices, ListNotices, Notice, Refusal};
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::backoff::Backoff;
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{ObjectStore, Webhook};
+use xsan_protocol::proto::{ObjectStore, RecordEventRequest, Webhook};
 
 use crate::problems::Problems;
+use round::{Blockage, Failure};
 
 /// Longest time for one request to a webhook.
 const POST_WAIT: Duration = Duration::from_secs(10);
@@ -69,10 +72,12 @@ impl Notifier {
 
     /// Returns when the queue is empty, or another process runs the service.
     async fn deliver(&self, name: &str, object: &str) -> Result<(), Refusal> {
-        let (mut backoff, mut failing_since, mut agent) = (BACKOFF, None, None);
+        let (mut backoff, mut failing_since, mut agent) = (BACKOFF, None::<Instant>, None);
+        let mut blockage = Blockage::default();
+        let list =
+            |from| self.gateway.call_store(self.store.id, ListNotices { webhook: name.to_owned(), from });
         while self.gateway.link().catalog().appoints(&self.store) {
-            let listed =
-                self.gateway.call_store(self.store.id, ListNotices { webhook: name.to_owned() }).await?;
+            let listed = list(0).await?;
             listed.queues.keys().for_each(|other| self.start(other.clone()));
             let Some(queue) = listed.queues.get(name) else { break };
             let known = self.gateway.link().catalog().webhook(name).cloned();
@@ -80,12 +85,20 @@ impl Notifier {
                 if known.is_some() { known } else { self.gateway.catalog().await?.webhook(name).cloned() };
             let (below, failure) = match webhook {
                 Some(webhook) => {
+                    let later = match failing_since.is_some_and(|since| since.elapsed() >= FAILING_AFTER) {
+                        true => Some(list(blockage.next.max(queue.first + 1)).await?.notices),
+                        false => None,
+                    };
                     let agent = agent.get_or_insert_with(new_agent).clone();
-                    let posted =
-                        tokio::task::spawn_blocking(move || post_all(&agent, &webhook, &listed.notices));
-                    let (count, failure) =
-                        posted.await.map_err(|_| Refusal::new(Code::Interrupted, object))?;
-                    (queue.first + count, failure)
+                    let posted = tokio::task::spawn_blocking(move || {
+                        blockage.post_all(&listed.notices, later.as_deref(), |notice| {
+                            post(&agent, &webhook, notice)
+                        })
+                    });
+                    let round = posted.await.map_err(|_| Refusal::new(Code::Interrupted, object))?;
+                    blockage = round.blockage;
+                    self.report_dropped(name, &round.dropped).await;
+                    (queue.first + round.count, round.failure)
                 }
                 None => (queue.end, None),
             };
@@ -105,6 +118,22 @@ impl Notifier {
         }
         Ok(())
     }
+
+    /// The log has each one. An event names the first, so that a flood of them displaces few other events.
+    async fn report_dropped(&self, webhook: &str, dropped: &[String]) {
+        dropped.iter().for_each(|one| tracing::warn!("webhook {webhook} refuses {one}, so it is dropped"));
+        let Some(first) = dropped.first() else { return };
+        let event = RecordEventRequest {
+            kind: "notification-dropped".to_owned(),
+            object: format!("webhook {webhook}"),
+            what: format!(
+                "refuses some notifications and takes later ones; dropped: {}, first {first}",
+                dropped.len()
+            ),
+            ..RecordEventRequest::default()
+        };
+        let _ = self.gateway.link().record_event(event).await;
+    }
 }
 
 /// It follows no redirect and uses no proxy, so that only the operator chooses the addresses that nodes call.
@@ -116,21 +145,20 @@ fn new_agent() -> Agent {
     config.http_status_as_error(false).timeout_global(Some(POST_WAIT)).build().into()
 }
 
-/// Returns the number of notices that the webhook has taken, and why it has not taken the next one.
-fn post_all(agent: &Agent, webhook: &Webhook, notices: &[Notice]) -> (u64, Option<String>) {
-    for (count, notice) in (0..).zip(notices) {
-        let mut request = agent.post(&webhook.url).content_type("application/json");
-        if !webhook.token.is_empty() {
-            request = request.header("authorization", format!("Bearer {}", webhook.token));
-        }
-        match request.send(document(notice)) {
-            // A body that is read frees the connection for the next request.
-            Ok(mut reply) if reply.status().is_success() => drop(reply.body_mut().read_to_vec()),
-            Ok(reply) => return (count, Some(format!("its server answers {}", reply.status()))),
-            Err(error) => return (count, Some(format!("its server does not answer: {error}"))),
-        }
+fn post(agent: &Agent, webhook: &Webhook, notice: &Notice) -> Result<(), Failure> {
+    let mut request = agent.post(&webhook.url).content_type("application/json");
+    if !webhook.token.is_empty() {
+        request = request.header("authorization", format!("Bearer {}", webhook.token));
     }
-    (notices.len() as u64, None)
+    let silent = |error| Failure { status: 0, text: format!("its server does not answer: {error}") };
+    let mut reply = request.send(document(notice)).map_err(silent)?;
+    let status = reply.status();
+    if !status.is_success() {
+        return Err(Failure { status: status.as_u16(), text: format!("its server answers {status}") });
+    }
+    // A body that is read frees the connection for the next request.
+    let _ = reply.body_mut().read_to_vec();
+    Ok(())
 }
 
 /// The event as AWS describes it. The first two fields are those that MinIO adds.

@@ -16,7 +16,7 @@ use crate::proto::{DropNotices, ListNotices, Notice, NoticeRule, Notices, Queue,
 use crate::tables::Transaction;
 
 /// Most notices in one reply, and most that one request drops.
-const LISTED_MAX: u64 = 64;
+const LISTED_MAX: usize = 64;
 const DROPPED_MAX: u64 = 4096;
 
 impl Bucket<'_> {
@@ -90,7 +90,7 @@ pub fn list(txn: &Transaction, list: &ListNotices) -> Result<Notices, Fault> {
         from = keys::behind(&key);
     }
     let Queue { first, end } = listed.queues.get(&list.webhook).copied().unwrap_or_default();
-    for number in first..end.min(first + LISTED_MAX) {
+    for number in (first.max(list.from)..end).take(LISTED_MAX) {
         listed
             .notices
             .push(txn.get(&keys::notice(&list.webhook, number))?.ok_or(Fault::Record { kind: 'e' })?);

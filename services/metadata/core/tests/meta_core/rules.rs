@@ -103,8 +103,9 @@ fn notices_outlast_a_takeover_until_they_are_dropped() {
         harness.delete(key, None);
     }
     harness.take_over();
-    let waiting =
-        |harness: &mut Harness| harness.call(ListNotices { webhook: "hook".into() }).unwrap().notices;
+    let waiting = |harness: &mut Harness| {
+        harness.call(ListNotices { webhook: "hook".into(), from: 0 }).unwrap().notices
+    };
     let notices = waiting(&mut harness);
     let texts = Vec::from_iter(notices.iter().map(|notice| format!("{} {}", notice.event, notice.key)));
     assert_eq!(texts, ["ObjectCreated:Put a.jpg", "ObjectRemoved:Delete a.jpg"]);
