@@ -178,6 +178,7 @@ pub fn volume_status() -> VolumeStatus {
         was_recovered: false,
         accepted_losses: 0,
         nvme_hosts: Vec::new(),
+        uses: Vec::new(),
         footprint: None,
     }
 }

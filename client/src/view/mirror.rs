@@ -76,6 +76,8 @@ pub struct MemberView<'a> {
     pub kind: &'static str,
     /// Whether newer points lack it.
     pub has_left: bool,
+    /// The backing file of an overlay at the standby.
+    pub backing_path: Option<&'a str>,
 }
 
 /// A mirror, as this site knows it.
@@ -129,6 +131,7 @@ impl<'a> MirrorView<'a> {
             name: &one.name,
             kind: one.kind().noun(),
             has_left: one.has_left,
+            backing_path: unless_empty(&one.backing_path),
         };
         Self {
             name: &status.name,
@@ -163,11 +166,17 @@ impl<'a> MirrorView<'a> {
 pub struct ScheduleView {
     pub name: String,
     pub volumes: Vec<String>,
+    pub pools: Vec<String>,
+    pub prefixes: Vec<String>,
+    pub all: bool,
     pub repository: String,
     pub node: Option<String>,
     pub every_ms: u64,
     pub late_after_ms: u64,
     pub keep: Option<u32>,
+    pub keep_daily: u32,
+    pub keep_weekly: u32,
+    pub keep_monthly: u32,
     pub is_encrypted: bool,
     /// `ok`, `starting`, `running`, `late` or `failing`.
     pub state: &'static str,
@@ -179,6 +188,14 @@ pub struct ScheduleView {
 }
 
 impl ScheduleView {
+    /// Its sources in one word, such as `db,vms/*`.
+    pub fn saves(&self) -> String {
+        let patterns = self.pools.iter().map(|pool| format!("{pool}/*"));
+        let patterns = patterns.chain(self.prefixes.iter().map(|prefix| format!("{prefix}*")));
+        let all = self.volumes.iter().cloned().chain(patterns).chain(self.all.then(|| "*".to_owned()));
+        Vec::from_iter(all).join(",")
+    }
+
     /// Creates the view at this time of the cluster.
     pub fn of(schedule: &BackupSchedule, unix_ms: u64) -> Self {
         let (plan, owned) =
@@ -193,6 +210,12 @@ impl ScheduleView {
             node: owned(&plan.node),
             name: plan.name.clone(),
             volumes: plan.volumes.clone(),
+            pools: plan.pools.clone(),
+            prefixes: plan.prefixes.clone(),
+            all: plan.all,
+            keep_daily: plan.keep_daily,
+            keep_weekly: plan.keep_weekly,
+            keep_monthly: plan.keep_monthly,
             repository: plan.repository.clone(),
             every_ms: plan.every_ms,
             late_after_ms: plan.late_after_ms,

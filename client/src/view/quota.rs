@@ -18,6 +18,7 @@ pub struct TenantQuotaView {
     pub names_max: Option<u64>,
     pub iops_max: Option<u64>,
     pub rate_max: Option<u64>,
+    pub lock_days_max: Option<u64>,
     /// Prefixes of other quotas and of tenants that cover some of the same names.
     pub overlaps: Vec<String>,
 }
@@ -38,6 +39,7 @@ impl TenantQuotaView {
             names_max: limit(quota.names_max),
             iops_max: limit(quota.iops_max),
             rate_max: limit(quota.rate_max),
+            lock_days_max: limit(quota.lock_days_max),
             overlaps: status.overlaps.clone(),
             prefix: quota.prefix,
         }

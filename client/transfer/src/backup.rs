@@ -2,13 +2,15 @@
 //!
 //! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point. `packing` compresses and encrypts it.
-//! - `identity` decides whether a place has the right repository, and `prune` which points expire.
+//! - `selection` finds the sources. `identity` decides whether a place has the right repository.
+//! - `prune` chooses the points that expire, with the periods of `calendar`.
 //! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
 //! - `files` and `buckets` have the formats of those, on top of `chunks`.
 //!
 //! `NAME:` means a file system wherever a volume can be named, and `NAME/` a bucket.
 
 mod buckets;
+mod calendar;
 mod chunks;
 mod create;
 mod delete;
@@ -21,6 +23,7 @@ mod prune;
 mod repository;
 mod restore;
 pub(crate) mod s3;
+mod selection;
 mod source;
 mod stored;
 
@@ -28,13 +31,17 @@ use std::time::SystemTime;
 
 pub use crate::error::backup::{BackupError, Damage, Loss, RepositoryError};
 pub use crate::saved::{PointInfo, SourceKind};
-pub use create::{CreateOptions, Deletions, Plan, Planned, Saved, create, create_scheduled, plan};
+pub use calendar::Calendar;
+pub use create::{
+    Batch, CreateOptions, Deletions, Outcome, Plan, Planned, Saved, create, create_batch, plan, plan_batch,
+};
 pub use delete::{DeleteOptions, delete};
 pub use list::{Listing, PointState, list, verify};
 pub use packing::Passphrase;
 pub use repository::Place;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use s3::{S3Keys, S3Settings};
+pub use selection::{Selection, Unsaved};
 pub use source::find_source;
 
 fn now_unix_ms() -> u64 {

@@ -48,6 +48,7 @@ mod job;
 mod location;
 pub mod mirror;
 mod monitor;
+mod overlay;
 mod pages;
 pub mod partial;
 mod properties;

@@ -13,13 +13,14 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use xsan_client::{Change, ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
 use xsan_protocol::mirrors::MIRROR_OWNER;
-use xsan_protocol::proto::PointPiece;
 use xsan_protocol::proto::point_piece::Run;
+use xsan_protocol::proto::{Backing, PointPiece};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 use zstd::bulk::{Compressor, decompress};
 
 use crate::error::TransferError;
 use crate::job::unblocked;
+use crate::overlay::{Need, find_in_pools, need_of};
 use crate::pages::{BATCH_BYTES_MAX, Batch, Differences};
 
 /// The fastest level that still codes entropy.
@@ -235,6 +236,12 @@ impl Receiver {
     pub async fn flush(&mut self) -> Result<(), TransferError> {
         self.wait(0).await?;
         Ok(self.volume.named(self.volume.disk.flush().await)?)
+    }
+
+    /// Reads the header that has arrived.
+    pub async fn backing(&self) -> Result<Backing, TransferError> {
+        let Some(Need::Backing(path)) = need_of(&self.volume).await? else { return Ok(Backing::default()) };
+        Ok(Backing { file: find_in_pools(&self.volume.name, &path).await.unwrap_or_default(), path })
     }
 
     pub async fn close(self) {

@@ -63,4 +63,8 @@ pub struct PointInfo {
     pub before_losses: Vec<String>,
     /// The schedule that has made it. `None`: a command has, or a release before 0.5.0.
     pub schedule: Option<String>,
+    /// The source that this overlay builds on. That has a point with the same id.
+    pub backing: Option<String>,
+    /// Names a file outside the cluster that the guest's disk needs too.
+    pub missing: Option<String>,
 }

@@ -41,8 +41,7 @@ pub async fn take_over(
     context: &Context,
     request: proto::TakeOverVolumeRequest,
 ) -> Result<proto::Volume, ApiError> {
-    let volume = context.named(&request.name).await;
-    let volume = volume.ok_or_else(|| ApiError::not_found(&request.name))?;
+    let volume = context.named(&request.name).await?;
     let owner = request.owner;
     let taken = context
         .handle

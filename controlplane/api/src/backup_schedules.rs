@@ -5,6 +5,7 @@ use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::backup_command::Step;
 use xsan_protocol::proto::{
     BackupCommand, BackupPlan, BackupSchedule, ListBackupSchedulesReply, SetBackupScheduleRequest,
@@ -12,6 +13,7 @@ use xsan_protocol::proto::{
 
 use super::buckets::newest;
 use super::error::ApiError;
+use super::upgrade::check_level;
 use super::{Context, find_volume};
 use crate::dispatch::handlers;
 
@@ -38,6 +40,16 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
     let invalid = |problem| {
         Err(StateError::CatalogInvalid { what: "backup schedule", name: plan.name.clone(), problem }.into())
     };
+    if plan.needs_whole_copies() {
+        check_level(
+            state,
+            FeatureLevel::WHOLE_COPIES,
+            "schedules can select pools and prefixes, and keep periods",
+        )?;
+    }
+    if let Some(pool) = plan.pools.iter().find(|pool| state.pool_parent(pool).is_none()) {
+        return Err(StateError::PoolNotFound { pool: pool.clone() }.into());
+    }
     let phrase = &plan.passphrase;
     if phrase.trim_start_matches('\u{feff}').trim() != phrase || phrase.contains(char::is_control) {
         return invalid(

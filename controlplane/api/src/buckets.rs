@@ -16,7 +16,7 @@ use xsan_trust::Caller;
 
 use super::error::ApiError;
 use super::upgrade::check_level;
-use super::{Context, placing, stores};
+use super::{Context, stores};
 use crate::client_addresses::for_caller;
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
@@ -69,13 +69,16 @@ pub async fn create(
     request: proto::CreateBucketRequest,
 ) -> Result<BucketStatus, ApiError> {
     let name = request.name.clone();
-    let add = AddBucket {
-        bucket: Some(request),
-        created_unix_ms: unix_ms(),
-        request: random::number(),
-        default_replica_count: context.default_replica_count.into(),
+    let command = |stores_max| {
+        Command::AddBucket(AddBucket {
+            bucket: Some(request.clone()),
+            created_unix_ms: unix_ms(),
+            request: random::number(),
+            default_replica_count: context.default_replica_count.into(),
+            stores_max,
+        })
     };
-    stores::propose_if_room(context, placing::on_live_nodes(context, Command::AddBucket(add)).await?).await?;
+    stores::propose_within_quotas(context, (proto::StoreKind::Objects, &request.store), command).await?;
     status(&context.handle.state(), &name)
 }
 

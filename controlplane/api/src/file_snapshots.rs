@@ -23,11 +23,13 @@ use crate::observe::fit::refuse_new_store;
 use crate::observe::status::object_store;
 use crate::observe::survey::Survey;
 use crate::observe::usage::Usage;
+use crate::snapshot::Taker;
 
 handlers! {
     CreateFileSnapshot => |node, r, by| {
         crate::quotas::admit_file_snapshot(node, &by.caller, &r.name)?;
-        create(node, r.name).await
+        let taker = Taker::of(node, &by.caller, std::slice::from_ref(&r.name));
+        create(node, r.name, taker).await
     };
     ListFileSnapshots => |node, r| list(node, r).await;
     DeleteFileSnapshot => |node, r| delete(node, &r.name, r.force).await;
@@ -63,13 +65,13 @@ fn status(state: &ClusterState, snapshot: FileSnapshot, usage: &Usage) -> proto:
 }
 
 /// Takes a snapshot, and forces it to stable media.
-pub async fn create(context: &Context, name: String) -> Result<proto::FileSnapshot, ApiError> {
+pub async fn create(context: &Context, name: String, taker: Taker) -> Result<proto::FileSnapshot, ApiError> {
     let state = context.handle.state();
     let data = state.file_system_for(&name).map(|store| &state.map().volumes[&VolumeId(store.data_volume)]);
     if is_scheduled_name(&name) && data.is_ok_and(|data| !state.schedule_of(data).is_empty()) {
         return Err(refused(StateError::SnapshotNameReserved { name }));
     }
-    let state = take(context, name.clone(), false).await?;
+    let state = take(context, name.clone(), false, taker).await?;
     flush(context, &state, &name).await?;
     Ok(status(&state, state.file_snapshot(&name).map_err(refused)?, &Usage::default()))
 }
@@ -89,6 +91,7 @@ pub async fn take(
     context: &Context,
     name: String,
     is_scheduled: bool,
+    taker: Taker,
 ) -> Result<Arc<ClusterState>, ApiError> {
     let new = NewFileSnapshot { is_scheduled, ..new(&name) };
     let request = new.request;
@@ -99,7 +102,7 @@ pub async fn take(
         let refusal = refuse_new_store(&Survey::of_serving(context).await, &state, &like);
         refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)))?;
     }
-    context.handle.propose_and_apply(Command::BeginFileSnapshot(new)).await?;
+    context.handle.propose_and_apply(taker.command(Command::BeginFileSnapshot(new))).await?;
     let Some(state) = snapshot::wait_for_end(context, request).await else {
         return Err(ApiError::SnapshotUndecided { name });
     };

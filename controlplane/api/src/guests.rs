@@ -55,7 +55,7 @@ pub async fn attach(
         "vhost-user" => true,
         _ => return Err(ApiError::Invalid { field: "bus", object: format!("guest {name}") }),
     };
-    context.named(&volume).await.ok_or_else(|| ApiError::not_found(&volume))?;
+    context.named(&volume).await?;
     let known = find_volume(&context.handle.state(), &volume)?.clone();
     let guest = find_guest(&name, false).await?;
     check_attach(context, &guest, &known, is_vhost, shared).await?;
@@ -207,8 +207,12 @@ pub async fn take_snapshots(
         State::ShutOff => Ok(None),
         other => Err(format!("the guest is {}", other.name())),
     };
-    let snapshots =
-        snapshot::take(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
+    let snapshots = snapshot::take(
+        context,
+        proto::CreateSnapshotsRequest { names, content_id: 0 },
+        snapshot::Taker::User,
+    )
+    .await?;
     let not_frozen = match frozen {
         Ok(Some(frozen)) => frozen.thaw().await.err().map(|error| error.to_string()).unwrap_or_default(),
         Ok(None) => String::new(),

@@ -55,6 +55,8 @@ use tokio::task::JoinSet;
 use tonic::{Request, Response, Status};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, InTask, Reply};
+use xsan_control_core::timing::LEADER_WAIT;
+use xsan_control_raft::handle::ProposeError;
 use xsan_control_raft::peer::is_for_other;
 use xsan_control_raft::trial::Trial;
 use xsan_protocol::ids::{NodeId, VolumeId};
@@ -67,6 +69,8 @@ use error::ApiError;
 
 /// How long to wait for a volume name that is unknown here: several heartbeats of Raft.
 const NAME_WAIT: Duration = Duration::from_millis(500);
+/// The time between two searches for a leader.
+const LEADER_PAUSE: Duration = Duration::from_millis(50);
 
 type AnyReply = Box<dyn std::any::Any + Send>;
 
@@ -107,17 +111,39 @@ impl Context {
         if is_for_other(self.handle.node(), request) { Err(ApiError::OtherNode) } else { Ok(()) }
     }
 
-    /// Returns the id of the volume with this name, which is not a snapshot.
+    /// Waits until this node's state shows all answered changes. In an older one, a name may belong to another volume.
+    async fn catch_up(&self) -> Result<(), ApiError> {
+        let caught_up = async {
+            while observe::fan_out::catch_up(self).await.is_none() {
+                tokio::time::sleep(LEADER_PAUSE).await;
+            }
+        };
+        let caught_up = tokio::time::timeout(LEADER_WAIT, Box::pin(caught_up)).await;
+        caught_up.map_err(|_| ApiError::Raft(ProposeError::NoQuorum))
+    }
+
+    /// Returns the id of a volume that a call changes. It is not a snapshot.
     async fn volume_id(&self, name: &str) -> Result<VolumeId, ApiError> {
-        match self.named(name).await {
+        self.catch_up().await?;
+        self.known_volume(name).await
+    }
+
+    /// Returns the id of a volume or snapshot that a call changes. Only the names of snapshots have an `@`.
+    async fn named(&self, name: &str) -> Result<VolumeId, ApiError> {
+        self.catch_up().await?;
+        self.known(name).await.ok_or_else(|| ApiError::not_found(name))
+    }
+
+    /// Like `volume_id`, by this node's own state.
+    async fn known_volume(&self, name: &str) -> Result<VolumeId, ApiError> {
+        match self.known(name).await {
             Some(_) if name.contains('@') => Err(ApiError::NeedsVolume { name: name.to_owned() }),
             found => found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() }),
         }
     }
 
-    /// Returns the id of the volume or snapshot with this name. Only the names of snapshots have an `@`.
-    /// One that was just created through another node may arrive here late.
-    async fn named(&self, name: &str) -> Option<VolumeId> {
+    /// Like `named`, by this node's own state. One that was just created through another node may arrive here late.
+    async fn known(&self, name: &str) -> Option<VolumeId> {
         let find = |state: &ClusterState| find_volume(state, name).ok().map(|volume| volume.id);
         let mut state = self.handle.watch_state();
         let known = state.wait_for(|state| find(state).is_some());

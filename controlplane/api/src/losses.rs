@@ -74,7 +74,8 @@ pub async fn accept(
         reply.snapshots = state.snapshots_of(id).map(|snapshot| snapshot.name.clone()).collect();
     }
     if is_trial {
-        if id.is_some() {
+        // A standby gets its pages from the primary.
+        if id.is_some() && !state.is_repaired_by_peer(volumes[0].id) {
             let damaged = damaged_ranges(&Survey::current(context).await, volumes[0]);
             // The blocks can be accepted without the pages.
             reply.damaged = if groups.is_empty() { damaged? } else { damaged.unwrap_or_default() };

@@ -150,8 +150,12 @@ impl MetaLink for Context {
 
     async fn record_event(&self, request: Request<proto::RecordEventRequest>) -> Answer<MetaLinkReply> {
         let proto::RecordEventRequest { kind, object, node, mount_point, what } = request.into_inner();
-        let node = self.handle.state().node_name(NodeId(node));
-        let message = format!("the mount of {object} at {} on {node} {what}", escape(mount_point.as_bytes()));
+        let message = if node == 0 {
+            format!("{object} {what}")
+        } else {
+            let node = self.handle.state().node_name(NodeId(node));
+            format!("the mount of {object} at {} on {node} {what}", escape(mount_point.as_bytes()))
+        };
         self.leader.add_event(&kind, object, message);
         Ok(Response::new(MetaLinkReply {}))
     }

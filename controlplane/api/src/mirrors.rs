@@ -111,7 +111,12 @@ fn find_point<'a>(
 ) -> Result<&'a MirrorPoint, ApiError> {
     let own = name.rsplit('@').next().unwrap_or_default();
     let (found, problem) = match own {
-        "" => (state.usable_points(mirror).next_back(), "this site has no complete point".to_owned()),
+        "" => {
+            let damaged = mirror.history().next_back().map(|point| &point.content().name);
+            let hint = damaged.map(|name| format!("; to use a damaged one, give --point {name}"));
+            let problem = format!("this site has no complete point{}", hint.unwrap_or_default());
+            (state.usable_points(mirror).next_back(), problem)
+        }
         _ => (
             mirror.points.iter().find(|point| point.content().name == own),
             format!("this site has no point {own}"),

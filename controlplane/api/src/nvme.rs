@@ -200,7 +200,7 @@ pub async fn export(
     by: &Admission,
     request: proto::ExportVolumeRequest,
 ) -> Result<NvmeHostStatus, ApiError> {
-    let id = context.named(&request.volume).await.ok_or_else(|| ApiError::not_found(&request.volume))?;
+    let id = context.named(&request.volume).await?;
     let export = ExportVolume {
         volume: id.0,
         host: request.host.clone(),
@@ -221,7 +221,7 @@ pub async fn unexport(
     context: &Context,
     request: proto::UnexportVolumeRequest,
 ) -> Result<proto::UnexportVolumeReply, ApiError> {
-    let id = context.named(&request.volume).await.ok_or_else(|| ApiError::not_found(&request.volume))?;
+    let id = context.named(&request.volume).await?;
     let was_exported =
         newest(context).await.nvme_host(&request.host).map_err(refused)?.volumes.contains(&id.0);
     context

@@ -169,6 +169,13 @@ pub async fn set(
 ) -> Result<proto::SetVolumePolicyReply, ApiError> {
     let volume = context.volume_id(&request.name).await?;
     let state = context.handle.state();
+    let mut of_pool = proto::SetVolumePolicyReply::default();
+    if let Some(parent) = state.map().volumes.get(&volume).filter(|one| !one.libvirt_pool.is_empty()) {
+        of_pool.files = state.files_following(parent).map(|file| file.name.clone()).collect();
+        let others = state.pool_files(&parent.libvirt_pool).filter(|file| file.policy != request.policy);
+        let others = others.filter(|file| of_pool.files.binary_search(&file.name).is_err());
+        of_pool.other_files = others.map(|file| file.name.clone()).collect();
+    }
     let command =
         Command::SetPolicy(SetPolicy { volume: volume.0, policy: request.policy, related: request.related });
     if !context.handle.is_trial() {
@@ -182,7 +189,7 @@ pub async fn set(
             to: moving_to(&state, Lineage(volume.lineage)),
             ..Default::default()
         });
-        return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves, snapshots });
+        return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves, snapshots, ..of_pool });
     }
     let (Reply::Volume(volume), mut moves) = plan_moves(context, &state, &command).await? else {
         return Err(ApiError::Unexpected);
@@ -192,6 +199,7 @@ pub async fn set(
         volume: Some(proto::Volume::from(&*volume)),
         moves: moves.pop(),
         snapshots,
+        ..of_pool
     })
 }
 

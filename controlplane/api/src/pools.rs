@@ -5,6 +5,7 @@
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, ServePool};
+use xsan_control_core::state::uses::Intent;
 use xsan_control_guests::libvirt;
 use xsan_control_guests::messages::Request;
 use xsan_protocol::ids::VolumeId;
@@ -71,7 +72,7 @@ pub async fn list(
         |file: &Volume| state.mirror_of(file.id).is_some_and(|one| one.role() == proto::MirrorRole::Diverged);
     // libvirt reads the header of each file, and one that refuses that would stop the whole pool.
     files.retain(|file| {
-        !file.attached_nodes.is_empty() && is_diverged(file) || state.check_not_standby(file).is_ok()
+        !file.attached_nodes.is_empty() && is_diverged(file) || state.admit(file, Intent::Open).is_ok()
     });
     let sizes = files.iter().map(|file| file.size_bytes).filter(|_| request.file.is_empty());
     let owner = |volume: &&Volume| Some((volume.id.0, state.file_owner(volume.id)?));

@@ -8,8 +8,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 use xsan_control_core::quotas::Budget;
 use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::limits::NEW_STORE_BYTES;
-use xsan_protocol::proto::{self, QuotaGrant, QuotaGrants, QuotaUse, Role, TenantQuota, TenantQuotaStatus};
+use xsan_protocol::proto::{
+    self, QuotaGrant, QuotaGrants, QuotaUse, Role, StoreKind, TenantQuota, TenantQuotaStatus,
+};
 use xsan_trust::Caller;
 
 use super::Context;
@@ -33,6 +36,13 @@ pub async fn set(
     context: &Context,
     request: proto::SetTenantQuotaRequest,
 ) -> Result<TenantQuotaStatus, ApiError> {
+    if request.lock_days_max.is_some() {
+        super::upgrade::check_level(
+            &context.handle.state(),
+            FeatureLevel::WHOLE_COPIES,
+            "quotas can limit object lock",
+        )?;
+    }
     let command = Command::SetQuota(request.clone());
     let (mut state, _) = newest(context).await.tried(&command).map_err(ApiError::Refused)?;
     if !context.handle.is_trial() {
@@ -58,23 +68,35 @@ pub async fn delete(
     Ok(proto::DeleteTenantQuotaReply {})
 }
 
-/// Counts the quotas of a new file system. Returns the number of all object stores below which they surely have room, or 0.
+/// Counts the quotas of a new store. Returns the number of all object stores below which they surely have room, or 0.
 ///
 /// A database takes its space without a write of a client, and many nodes may create file systems at once.
-pub async fn stores_max(context: &Context, name: &str) -> Result<u32, ApiError> {
+pub async fn stores_max(context: &Context, (kind, name): (StoreKind, &str)) -> Result<u32, ApiError> {
     let covers = |quota: &&TenantQuota| quota.used_bytes_max != 0 && name.starts_with(&quota.prefix);
     if !context.handle.state().catalog().quotas.iter().any(|quota| covers(&quota)) {
         return Ok(0);
     }
     let state = newest(context).await;
+    let is_new = state.catalog().store_named(kind, name).is_none();
+    if kind == StoreKind::Objects && !(is_new && state.counts_for_tenants(name)) {
+        return Ok(0);
+    }
     let (count, mut fitting) = (Count::take(context, &state).await, u64::from(u16::MAX));
     for quota in state.catalog().quotas.iter().filter(covers) {
         let used =
             count.used_bytes(&state, &quota.prefix).0.saturating_add(count.due_bytes(&state, &quota.prefix));
-        fitting = fitting.min(quota.used_bytes_max.saturating_sub(used).div_ceil(NEW_STORE_BYTES));
-        if fitting == 0 && state.catalog().file_system(name).is_none() {
-            return Err(StateError::QuotaFull { prefix: quota.prefix.clone() }.into());
+        let (prefix, room) = (quota.prefix.clone(), quota.used_bytes_max.saturating_sub(used));
+        if kind == StoreKind::Objects && room < NEW_STORE_BYTES {
+            let (what, max) = ("bytes with the database of a further object store", quota.used_bytes_max);
+            return Err(
+                StateError::QuotaExceeded { prefix, what, needed: used + NEW_STORE_BYTES, max }.into()
+            );
+        } else if room == 0 && is_new {
+            return Err(StateError::QuotaFull { prefix }.into());
         }
+        let stores =
+            if kind == StoreKind::Objects { room / NEW_STORE_BYTES } else { room.div_ceil(NEW_STORE_BYTES) };
+        fitting = fitting.min(stores);
     }
     Ok(state.catalog().stores.len() as u32 + fitting as u32)
 }

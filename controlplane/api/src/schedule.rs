@@ -93,7 +93,7 @@ async fn flush(context: &Context, volumes: &[VolumeId]) -> Vec<VolumeId> {
 async fn take(context: &Context, volumes: &[VolumeId]) -> Result<Vec<VolumeId>, ApiError> {
     let (state, name) = (context.handle.state(), schedule::name(unix_ms()));
     if let Some(store) = volumes.first().and_then(|id| state.store_of(*id)) {
-        file_snapshots::take(context, format!("{}@{name}", store.name), true).await?;
+        file_snapshots::take(context, format!("{}@{name}", store.name), true, snapshot::Taker::User).await?;
         return Ok(volumes.to_vec());
     }
     let volumes = volumes.iter().filter_map(|id| state.map().volumes.get(id));
@@ -102,8 +102,12 @@ async fn take(context: &Context, volumes: &[VolumeId]) -> Result<Vec<VolumeId>, 
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let taken =
-        snapshot::take_any(context, proto::CreateSnapshotsRequest { names, content_id: 0 }, None).await?;
+    let taken = snapshot::take_any(
+        context,
+        proto::CreateSnapshotsRequest { names, content_id: 0 },
+        snapshot::Taker::User,
+    )
+    .await?;
     Ok(taken.iter().filter_map(|status| Some(VolumeId(status.snapshot.as_ref()?.snapshot_of))).collect())
 }
 

@@ -10,11 +10,14 @@ use xsan_control_core::state::command::{
     CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots, RollBack,
 };
 use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::uses::Intent;
 use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
+use xsan_trust::Caller;
 
 use super::error::ApiError;
 use super::{Context, in_task, placing};
@@ -26,7 +29,10 @@ use crate::observe::usage::Usage;
 const END_WAIT: Duration = Duration::from_secs(20);
 
 handlers! {
-    CreateSnapshots => |node, r| create(node, r, None).await;
+    CreateSnapshots => |node, r, by| {
+        let taker = Taker::of(node, &by.caller, &r.names);
+        create(node, r, taker).await
+    };
     ListSnapshots => |node, r| list(node, &r.volume).await;
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
@@ -35,13 +41,41 @@ handlers! {
     FlattenVolume => |node, r| flatten(node, &r.name).await;
 }
 
+/// For whom snapshots are taken.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Taker {
+    User,
+    Task(u64),
+    /// A backup of an operator or of a schedule. A tenant that has used up its names must not prevent it.
+    Backup,
+}
+
+impl Taker {
+    pub fn of(context: &Context, caller: &Caller, names: &[String]) -> Self {
+        let is_backup = names.iter().all(|name| xsan_control_core::schedule::is_backup_name(name))
+            && caller.role() != proto::Role::Tenant
+            && context.handle.state().feature_level() >= FeatureLevel::WHOLE_COPIES;
+        if is_backup { Self::Backup } else { Self::User }
+    }
+
+    pub fn command(self, command: Command) -> Command {
+        match self {
+            Self::User => command,
+            Self::Task(task) => in_task(Some(task), command),
+            Self::Backup => Command::BeyondQuota(Box::new(proto::command::BeyondQuota {
+                command: Some(Box::new(command.into())),
+            })),
+        }
+    }
+}
+
 /// Takes snapshots of all named volumes at one point in time, and forces them to stable media.
 pub async fn create(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
-    task: Option<u64>,
+    taker: Taker,
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let snapshots = take(context, request, task).await?;
+    let snapshots = take(context, request, taker).await?;
     flush(context, &snapshots).await?;
     Ok(proto::ListSnapshotsReply { snapshots })
 }
@@ -81,7 +115,7 @@ pub async fn flush_again(
 pub async fn take(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
-    task: Option<u64>,
+    taker: Taker,
 ) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
     let state = context.handle.state();
     let is_reserved = |name: &&String| {
@@ -89,9 +123,9 @@ pub async fn take(
         is_scheduled_name(name) && volume.is_some_and(|volume| !state.schedule_of(volume).is_empty())
     };
     // No schedule deletes a copy of another volume's snapshot.
-    match request.names.iter().find(is_reserved).filter(|_| request.content_id == 0 && task.is_none()) {
+    match request.names.iter().find(is_reserved).filter(|_| request.content_id == 0 && taker == Taker::User) {
         Some(name) => Err(ApiError::Refused(StateError::SnapshotNameReserved { name: name.clone() }.into())),
-        None => take_any(context, request, task).await,
+        None => take_any(context, request, taker).await,
     }
 }
 
@@ -99,25 +133,28 @@ pub async fn take(
 pub async fn take_any(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
-    task: Option<u64>,
+    taker: Taker,
 ) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
     let proto::CreateSnapshotsRequest { names, content_id } = request;
     if names.is_empty() {
         return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
     }
+    context.catch_up().await?;
     let mut snapshots = Vec::with_capacity(names.len());
     for name in &names {
         let invalid = || ApiError::Refused(StateError::SnapshotNameInvalid { name: name.clone() }.into());
         let (volume, own) = name.split_once('@').ok_or_else(invalid)?;
-        snapshots.push((context.volume_id(volume).await?, own.to_owned()));
+        snapshots.push((context.known_volume(volume).await?, own.to_owned()));
     }
     let request = xsan_common::host::random::number();
-    let new = NewSnapshots { snapshots, created_unix_ms: unix_ms(), request, content_id };
-    context.handle.propose_and_apply(in_task(task, Command::BeginSnapshot(new.into()))).await?;
+    let new = NewSnapshots { snapshots: snapshots.clone(), created_unix_ms: unix_ms(), request, content_id };
+    context.handle.propose_and_apply(taker.command(Command::BeginSnapshot(new.into()))).await?;
     let state = wait_for_end(context, request).await;
     let state = state.ok_or_else(|| ApiError::SnapshotUndecided { name: names.join(" ") })?;
-    let taken = names.iter().map(|name| {
-        let snapshot = state.map().volume_named(name);
+    let taken = names.iter().zip(&snapshots).map(|(name, (id, own))| {
+        // Another client may have renamed the volume meanwhile.
+        let volume = state.map().volumes.get(id);
+        let snapshot = volume.and_then(|volume| state.map().volume_named(&format!("{}@{own}", volume.name)));
         snapshot
             .map(|snapshot| status(&state, snapshot, &Usage::default()))
             .ok_or_else(|| ApiError::SnapshotLate { name: name.clone() })
@@ -150,7 +187,7 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
 
 /// Lists the snapshots of one volume, or of all.
 pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let of = if volume.is_empty() { None } else { Some(context.volume_id(volume).await?) };
+    let of = if volume.is_empty() { None } else { Some(context.known_volume(volume).await?) };
     let (usage, state) = (Usage::count(context).await, context.handle.state());
     let is_wanted = |other: &&Volume| {
         other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume))
@@ -163,9 +200,10 @@ pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshot
     })
 }
 
-/// Returns the id of a snapshot. One that was just taken through another node may arrive here late.
+/// Returns the id of a snapshot that a call changes.
 async fn find(context: &Context, name: &str) -> Result<VolumeId, ApiError> {
-    match context.named(name).await {
+    context.catch_up().await?;
+    match context.known(name).await {
         Some(_) if !name.contains('@') => Err(ApiError::NeedsSnapshot { name: name.to_owned() }),
         found => found.ok_or_else(|| ApiError::SnapshotNotFound { name: name.to_owned() }),
     }
@@ -181,10 +219,7 @@ pub async fn roll_back(context: &Context, name: &str, task: Option<u64>) -> Resu
     let snapshot = find(context, name).await?;
     if let Some(volume) = context.handle.state().map().volumes.get(&snapshot).and_then(|one| one.snapshot_of)
     {
-        super::volumes::check_not_locked(context, volume).await?;
-        if task.is_none() {
-            super::volumes::check_no_saved_guest(context, volume).await?;
-        }
+        super::volumes::admit_on_hosts(context, volume, Intent::RollBack, task.is_none()).await?;
     }
     context.propose_volume(in_task(task, Command::RollBack(RollBack { snapshot: snapshot.0 }))).await
 }

@@ -62,6 +62,26 @@ fn status(state: &ClusterState, kind: StoreKind, name: &str) -> Result<ObjectSto
     Ok(object_store(state, find(state, kind, name)?))
 }
 
+/// Commits a command that may create this store. `command` gets the result of `quotas::stores_max`.
+pub async fn propose_within_quotas(
+    context: &Context,
+    store: (StoreKind, &str),
+    command: impl Fn(u32) -> Command,
+) -> Result<(), ApiError> {
+    /// A node whose state lags behind would count in vain for ever.
+    const COUNTS_MAX: u32 = 16;
+    let mut counts = 0;
+    loop {
+        counts += 1;
+        let command = command(super::quotas::stores_max(context, store).await?);
+        match propose_if_room(context, placing::on_live_nodes(context, command).await?).await {
+            Err(ApiError::Refused(refusal))
+                if refusal == StateError::CountOutdated.into() && counts < COUNTS_MAX => {}
+            result => return result,
+        }
+    }
+}
+
 /// Commits a command, unless it creates a store whose service would find no space.
 pub async fn propose_if_room(context: &Context, command: Command) -> Result<(), ApiError> {
     let before = context.handle.state();
@@ -120,27 +140,17 @@ pub async fn create_file_system(
     context: &Context,
     request: proto::CreateFileSystemRequest,
 ) -> Result<ObjectStoreStatus, ApiError> {
-    /// A node whose state lags behind would count in vain for ever.
-    const COUNTS_MAX: u32 = 16;
     let name = request.name.clone();
-    for counts in 1.. {
-        let stores_max = super::quotas::stores_max(context, &name).await?;
-        let add = AddFileSystem {
+    let command = |stores_max| {
+        Command::AddFileSystem(AddFileSystem {
             file_system: Some(request.clone()),
             created_unix_ms: unix_ms(),
             request: random::number(),
             default_replica_count: context.default_replica_count.into(),
             stores_max,
-        };
-        match propose_if_room(context, placing::on_live_nodes(context, Command::AddFileSystem(add)).await?)
-            .await
-        {
-            Ok(_) => break,
-            Err(ApiError::Refused(refusal))
-                if refusal == StateError::CountOutdated.into() && counts < COUNTS_MAX => {}
-            Err(error) => return Err(error),
-        }
-    }
+        })
+    };
+    propose_within_quotas(context, (StoreKind::Files, &name), command).await?;
     status(&context.handle.state(), StoreKind::Files, &name)
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use xsan_control_core::state::Departure;
 use xsan_control_core::state::command::{Command, LeaveNode, Reply};
+use xsan_control_core::state::uses::Intent;
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
@@ -45,7 +46,8 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
     };
     let invalid = || ApiError::Invalid { field: "kind", object: format!("volume {}", request.volume) };
     let kind = kind.filter(is_valid).ok_or_else(invalid)?;
-    let find = async |name: &str| context.named(name).await.ok_or_else(|| ApiError::not_found(name));
+    context.catch_up().await?;
+    let find = async |name: &str| context.known(name).await.ok_or_else(|| ApiError::not_found(name));
     let volume = match &request.create {
         Some(create) => context.handle.state().map().volume_named(&create.name).map(|volume| volume.id),
         None => Some(find(&request.volume).await?),
@@ -57,7 +59,7 @@ pub async fn begin(context: &Context, request: proto::BeginTaskRequest) -> Resul
     let create = request.create.map(|create| volumes::new_volume(context, create)).transpose()?;
     let (replaces, replaces_reports) = match volume.filter(|_| kind != TaskKind::Export) {
         Some(volume) => {
-            volumes::check_no_saved_guest(context, volume).await?;
+            volumes::admit_on_hosts(context, volume, Intent::Overwrite, true).await?;
             silent_task(context, volume).await.unwrap_or_default()
         }
         None => (0, 0),
@@ -110,7 +112,9 @@ pub async fn change(
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
     let task = Some(request.task);
     match request.change {
-        Some(Change::Snapshots(snapshots)) => return snapshot::create(context, snapshots, task).await,
+        Some(Change::Snapshots(snapshots)) => {
+            return snapshot::create(context, snapshots, snapshot::Taker::Task(request.task)).await;
+        }
         Some(Change::Resize(resize)) => volumes::resize(context, resize, task).await?,
         Some(Change::RollBack(back)) => snapshot::roll_back(context, &back.snapshot, task).await?,
         None => return Err(ApiError::Invalid { field: "change", object: format!("task {}", request.task) }),

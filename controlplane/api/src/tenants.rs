@@ -114,6 +114,11 @@ impl<'a> Tenant<'a> {
     }
 }
 
+/// The paths of disks have their serial numbers.
+fn hide_devices(node: &mut proto::Node) {
+    node.data.iter_mut().flat_map(|data| &mut data.stores).for_each(|store| store.device.clear());
+}
+
 /// A request of the API.
 pub trait Request {
     fn check(&self, tenant: &mut Tenant) -> Checked;
@@ -223,10 +228,18 @@ replies! {
         r.object_stores.retain_mut(|store| tenant.sees_store(store));
         r.file_systems.retain_mut(|store| tenant.sees_store(store));
         r.security.iter_mut().for_each(|security| security.networks.clear());
+        for node in &mut r.nodes {
+            node.node.iter_mut().for_each(hide_devices);
+            (node.caches, node.disks) = Default::default();
+            for store in &mut node.stores {
+                (store.device, store.cache_device, store.read_cache_device, store.problem) = Default::default();
+            }
+        }
     };
     ClusterMap => |r, tenant| {
         r.volumes.retain(|volume| tenant.owns(&volume.name));
         (r.groups, r.layers, r.moves) = Default::default();
+        r.nodes.iter_mut().for_each(hide_devices);
     };
     ListVolumesReply => |r, tenant| r.volumes.retain(|one| one.volume.as_ref().is_some_and(|volume| tenant.owns(&volume.name)));
     ListSnapshotsReply => |r, tenant| {

@@ -41,7 +41,10 @@ pub async fn close(context: &Context, name: String) -> Result<proto::CloseVhostR
 
 /// Returns the path of the socket.
 async fn request(context: &Context, name: &str, close: bool) -> Result<String, ApiError> {
-    let found = context.named(name).await;
+    if !close {
+        context.catch_up().await?;
+    }
+    let found = context.known(name).await;
     let volume = found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })?;
     let body = Body::VhostSocketRequest(proto::VhostSocketRequest { volume: volume.0, close });
     match context.link.change(context.handle.for_real().await, body, GATHER_WAIT).await {

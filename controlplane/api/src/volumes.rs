@@ -6,6 +6,7 @@ use xsan_control_core::state::command::{
     Command, DeleteVolume, LimitVolume, NewVolume, RenameVolume, ResizeVolume,
 };
 use xsan_control_core::state::error::{Refusal, StateError};
+use xsan_control_core::state::uses::{Intent, Use};
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -34,7 +35,7 @@ handlers! {
     DeleteVolume => |node, r| delete(node, r.name).await;
     RenameVolume => |node, r| {
         let volume = node.volume_id(&r.name).await?;
-        check_not_locked(node, volume).await?;
+        admit_on_hosts(node, volume, Intent::Rename, true).await?;
         let rename = RenameVolume { volume: volume.0, name: r.new_name };
         node.propose_volume(Command::RenameVolume(rename)).await
     };
@@ -91,7 +92,11 @@ pub async fn list(context: &Context, prefix: &str) -> Result<proto::ListVolumesR
 
 pub async fn get(context: &Context, name: String) -> Result<proto::VolumeStatus, ApiError> {
     let id = context.volume_id(&name).await?;
-    status::of_volumes(context, Wanted::One(id)).await.pop().ok_or(ApiError::VolumeNotFound { name })
+    let status =
+        status::of_volumes(context, Wanted::One(id)).await.pop().ok_or(ApiError::VolumeNotFound { name })?;
+    let state = context.handle.state();
+    let uses = state.map().volumes.get(&id).map(|volume| state.uses(volume)).unwrap_or_default();
+    Ok(proto::VolumeStatus { uses, ..status })
 }
 
 /// `task`: the task that holds the volume, and asks for the change.
@@ -110,10 +115,7 @@ pub async fn resize(
     if state.feature_level() >= FeatureLevel::POOL_FILES
         && let Some(volume) = state.map().volume_named(&name).filter(|volume| size_bytes < volume.size_bytes)
     {
-        check_not_locked(context, volume.id).await?;
-        if allow_shrink && task.is_none() {
-            check_no_saved_guest(context, volume.id).await?;
-        }
+        admit_on_hosts(context, volume.id, Intent::Shrink { run: 0 }, allow_shrink && task.is_none()).await?;
     }
     let command =
         in_task(task, Command::ResizeVolume(ResizeVolume { name: name.clone(), size_bytes, allow_shrink }));
@@ -140,10 +142,30 @@ pub async fn truncate(context: &Context, id: VolumeId) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Refuses an intent for the uses that only hosts know. The state checks all others when it applies the command.
+///
+/// `asks_libvirt` is false in a task, which has asked at its beginning.
+pub async fn admit_on_hosts(
+    context: &Context,
+    volume: VolumeId,
+    intent: Intent,
+    asks_libvirt: bool,
+) -> Result<(), ApiError> {
+    let refuses = |used| intent.answer(used).refuses(context.handle.state().feature_level());
+    if refuses(Use::LiveLock) {
+        check_not_locked(context, volume).await?;
+    }
+    if asks_libvirt && refuses(Use::SavedGuest) {
+        check_no_saved_guest(context, volume).await
+    } else {
+        Ok(())
+    }
+}
+
 /// Refuses to destroy or rename a pool's file while a host that answers has locks on it.
 ///
 /// A restart of that host's node ends the attachment of an idle guest, but not its locks.
-pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
+async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let (map, locking) = (state.map(), state.locks().nodes(volume));
     // The state refuses a volume that is attached or held itself, and names the guests.
@@ -163,7 +185,7 @@ pub async fn check_not_locked(context: &Context, volume: VolumeId) -> Result<(),
 }
 
 /// Refuses to replace data that a guest with a managed save has in its memory. Only hosts that answer can tell.
-pub async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
+async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     // The state refuses a volume that is held itself.
     let found = state.map().volumes.get(&volume).filter(|_| state.holds().valid(volume).next().is_none());
@@ -183,23 +205,17 @@ pub async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result
 }
 
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
-    let mut volume = context.volume_id(&name).await?;
-    loop {
-        check_not_locked(context, volume).await?;
-        let state = context.handle.state();
-        let scheduled =
-            state.map().volumes.get(&volume).into_iter().flat_map(|known| state.deleted_with(known));
-        let snapshots = scheduled.map(|snapshot| snapshot.name.clone()).collect();
-        match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
-            // This node may have found the id of an earlier volume with the same name.
-            Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
-                let known = std::mem::replace(&mut volume, context.volume_id(&name).await?);
-                if volume == known {
-                    return Err(ApiError::VolumeNotFound { name });
-                }
-            }
-            result => return result.map(|_| proto::DeleteVolumeReply { snapshots }),
+    let volume = context.volume_id(&name).await?;
+    admit_on_hosts(context, volume, Intent::Delete, true).await?;
+    let state = context.handle.state();
+    let scheduled = state.map().volumes.get(&volume).into_iter().flat_map(|known| state.deleted_with(known));
+    let snapshots = scheduled.map(|snapshot| snapshot.name.clone()).collect();
+    match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
+        // Another client has deleted it meanwhile. The refusal has only its id.
+        Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
+            Err(ApiError::VolumeNotFound { name })
         }
+        result => result.map(|_| proto::DeleteVolumeReply { snapshots }),
     }
 }
 
@@ -207,7 +223,7 @@ pub async fn locate_block(
     context: &Context,
     request: proto::LocateBlockRequest,
 ) -> Result<proto::LocateBlockReply, ApiError> {
-    context.named(&request.volume).await;
+    context.known(&request.volume).await;
     let state = context.handle.state();
     let volume = find_volume(&state, &request.volume)?;
     let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64);

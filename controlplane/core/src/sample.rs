@@ -199,7 +199,13 @@ pub fn add_bucket(name: &str, policy: &str, store: &str) -> Command {
     let request = xsan_formats::checksum::crc64(format!("{name} {policy} {store}").as_bytes());
     let (name, policy, store) = (name.to_owned(), policy.to_owned(), store.to_owned());
     let bucket = Some(xsan_formats::proto::CreateBucketRequest { name, policy, store, ..Default::default() });
-    Command::AddBucket(AddBucket { bucket, created_unix_ms: NOW_UNIX_MS, request, default_replica_count: 2 })
+    Command::AddBucket(AddBucket {
+        bucket,
+        created_unix_ms: NOW_UNIX_MS,
+        request,
+        default_replica_count: 2,
+        stores_max: 0,
+    })
 }
 
 /// Creates a file system. Equal arguments make the same request.

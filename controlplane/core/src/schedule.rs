@@ -52,6 +52,14 @@ pub fn is_scheduled_name(name: &str) -> bool {
     name.split_once('@').is_some_and(|(_, own)| own.chars().map(form).eq(FORM.chars()))
 }
 
+/// Whether the whole name of a snapshot has the form that backups use.
+pub fn is_backup_name(name: &str) -> bool {
+    let Some((_, own)) = name.split_once("@backup-") else { return false };
+    own.chars()
+        .map(|c| if c.is_ascii_hexdigit() { '0' } else { c })
+        .eq("000000-000000000000-00000000-000000-0000".chars())
+}
+
 /// The volumes that have a schedule, with its rules.
 fn scheduled(state: &ClusterState) -> impl Iterator<Item = (&Volume, &[SnapshotRule])> {
     let all = state.map().volumes.values().map(|volume| (volume, state.schedule_of(volume)));

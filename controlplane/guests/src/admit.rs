@@ -12,6 +12,7 @@ use xsan_common::host::process::{self, Program, Qemu};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::uses::{Intent, Use};
 use xsan_control_core::timing::{HOST_HEARD, LEADER_WAIT};
 use xsan_control_raft::handle::ProposeError;
 use xsan_control_raft::trial::Real;
@@ -147,7 +148,10 @@ impl Guests {
                 let state = self.handle.state();
                 if let Some(volume) = state.map().volumes.get(&id).filter(|_| run != 0 && self.enlarges(id)) {
                     // QEMU sets the size that this node gave it, but the operator has enlarged the file again.
-                    state.check_not_held(volume, 0).map_err(refused)?;
+                    state
+                        .refusal(volume, Use::Guest, Intent::Shrink { run: 0 })
+                        .map_or(Ok(()), Err)
+                        .map_err(refused)?;
                 }
                 self.admit(real, id, &opener).await?;
                 self.outlast(id, |state| holds_of_others(state, id, run)).await?;

@@ -111,6 +111,7 @@ pub struct RaftHandle {
     sleep: Arc<Mutex<Sleep>>,
     contact: LeaderContact,
     switches: Switches,
+    log_busy: super::log_writer::Busy,
     /// Closed when no task of openraft uses the network any more.
     network_users: watch::Sender<()>,
     trial: Option<Trial>,
@@ -143,6 +144,7 @@ impl RaftHandle {
             };
             let config =
                 openraft::Config { enable_elect: awaited.is_none(), ..config(&cluster.name, timing)? };
+            let log_busy = store.busy();
             let raft = Raft::new(u64::from(node.0), Arc::new(config), network, store, machine).await?;
             if let Some(former) = awaited {
                 tokio::spawn(elect_after_recovery(raft.clone(), switches.clone(), state.clone(), former));
@@ -159,6 +161,7 @@ impl RaftHandle {
                 sleep,
                 contact,
                 switches,
+                log_busy,
                 network_users,
                 trial: None,
             })
@@ -220,6 +223,11 @@ impl RaftHandle {
 
     pub fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// The age of the write to this node's log that has not ended.
+    pub fn log_wait(&self) -> Duration {
+        self.log_busy.age()
     }
 
     /// The last entry of this node's log.

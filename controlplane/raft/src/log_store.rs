@@ -67,6 +67,10 @@ pub(super) fn failed(error: impl Into<redb::Error>) -> io::Error {
 }
 
 impl LogStore {
+    pub(super) fn busy(&self) -> super::log_writer::Busy {
+        self.writer.busy()
+    }
+
     /// A time that each of the last flushes has taken. `None`: there were too few lately.
     pub fn usual_flush(&self) -> Option<std::time::Duration> {
         self.writer.usual_flush()

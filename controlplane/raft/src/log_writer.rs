@@ -94,6 +94,22 @@ struct Shared {
     waiting_bytes: AtomicUsize,
     /// The start and the duration of the last flushes.
     flushes: Mutex<VecDeque<(Instant, Duration)>>,
+    busy: Busy,
+}
+
+/// Since when the thread works on its present jobs. Clones share the time, and do not keep the log open.
+#[derive(Clone, Debug, Default)]
+pub struct Busy(Arc<Mutex<Option<Instant>>>);
+
+impl Busy {
+    fn set(&self, since: Option<Instant>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = since;
+    }
+
+    /// The age of the write that has not ended.
+    pub fn age(&self) -> Duration {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).map_or(Duration::ZERO, |since| since.elapsed())
+    }
 }
 
 impl Shared {
@@ -202,6 +218,10 @@ impl LogWriter {
         })
     }
 
+    pub fn busy(&self) -> Busy {
+        self.shared.busy.clone()
+    }
+
     /// The shortest of the last flushes. `None`: there were too few lately.
     pub fn usual_flush(&self) -> Option<Duration> {
         let flushes = self.shared.flushes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -285,6 +305,7 @@ struct WriterThread<'a> {
 impl WriterThread<'_> {
     fn run(mut self, jobs: &Receiver<Job>) {
         while let Ok(first) = jobs.recv() {
+            self.shared.busy.set(Some(Instant::now()));
             let mut batch = Batch::default();
             let mut transaction = batch.add(first);
             while transaction.is_none()
@@ -296,6 +317,7 @@ impl WriterThread<'_> {
             if let Some(transaction) = transaction {
                 self.shared.timed(|| transaction(self.usable().map(|()| self.database)));
             }
+            self.shared.busy.set(None);
         }
     }
 

@@ -169,6 +169,26 @@ struct ObservedScrubs {
     groups: usize,
 }
 
+/// Records the sources of backups that were renamed or deleted after the map `earlier`.
+fn look_at_schedules(unix_ms: u64, state: &ClusterState, earlier: MapVersion, log: &mut EventLog) {
+    for schedule in &state.catalog().backups {
+        let object = format!("backup schedule {}", schedule.name());
+        for former in schedule.former.iter().filter(|former| former.version > earlier.0) {
+            let (kind, what) = match former.new_name.as_str() {
+                "" => {
+                    ("backup-source-deleted", format!("no longer saves {}, which was deleted", former.name))
+                }
+                name if !schedule.plan.as_ref().is_some_and(|plan| plan.covers(name)) => (
+                    "backup-source-left",
+                    format!("no longer saves {}, which is now named {name}", former.name),
+                ),
+                name => ("backup-source-renamed", format!("saves {} under its new name {name}", former.name)),
+            };
+            log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
+        }
+    }
+}
+
 impl Observer {
     /// Compares the cluster with the last call and records the changes. The first call only stores the state.
     pub fn look(
@@ -215,7 +235,9 @@ impl Observer {
         }
         self.nodes = Some(nodes);
         // Groups change only with the version of the state.
-        if self.version.replace(state.version()) != Some(state.version()) {
+        let earlier = self.version.replace(state.version());
+        if earlier != Some(state.version()) {
+            look_at_schedules(unix_ms, state, earlier.unwrap_or(state.version()), log);
             self.look_at_links(unix_ms, state, log);
             self.look_at_losses(unix_ms, state, log);
             self.look_at_learners(unix_ms, state, health, log);

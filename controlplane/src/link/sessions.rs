@@ -19,6 +19,7 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::is_owned_by_other;
 use xsan_control_core::state::command::{Attach, Command, Detach, Fence, Open, Reply};
 use xsan_control_core::state::error::{Refusal, StateError};
+use xsan_control_core::state::uses::Intent;
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_control_guests::Opener;
 use xsan_control_raft::handle::ProposeError;
@@ -184,7 +185,7 @@ impl LinkServer {
         }
         let state = self.handle.state();
         let checked =
-            state.map().volume_named(&open.name).map_or(Ok(()), |volume| state.check_not_standby(volume));
+            state.map().volume_named(&open.name).map_or(Ok(()), |volume| state.admit(volume, Intent::Open));
         checked.map_err(|error| ProposeError::Refused(error.into()))
     }
 

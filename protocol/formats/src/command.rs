@@ -58,6 +58,7 @@ impl Command {
             Self::InTask(in_task) => in_task.inner().is_some_and(Self::is_known),
             Self::Reschedule(outer) => body(outer.command.as_deref()).is_some_and(Self::is_known),
             Self::OnLiveNodes(outer) => body(outer.command.as_deref()).is_some_and(Self::is_known),
+            Self::BeyondQuota(outer) => body(outer.command.as_deref()).is_some_and(Self::is_known),
             _ => true,
         }
     }

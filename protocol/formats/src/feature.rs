@@ -30,8 +30,12 @@ impl FeatureLevel {
     /// File systems have schedules, and first quotas on directories with content. Copies keep all attributes.
     /// Guests outside libvirt hold the files of pools. Layers have partial units. Pools get more groups.
     pub const GUARDS: Self = Self(6);
+    /// Features follow each other. Schedules of backups follow their volumes, and select pools and prefixes.
+    /// A standby repairs itself, follows the settings of its members, and keeps its own things apart.
+    /// The policy of a pool reaches its files. Quotas count object stores.
+    pub const WHOLE_COPIES: Self = Self(7);
     /// The highest level that this release supports. New clusters start with it.
-    pub const HIGHEST: Self = Self::GUARDS;
+    pub const HIGHEST: Self = Self::WHOLE_COPIES;
 
     /// Decodes the level from a message field.
     pub const fn from_message(number: u32) -> Self {

@@ -191,6 +191,27 @@ impl SiteNode {
     }
 }
 
+impl BackupPlan {
+    /// Whether it saves a volume, `FILE_SYSTEM:` or `BUCKET/`, by its name alone.
+    pub fn covers(&self, source: &str) -> bool {
+        let pool = source.split_once('/').filter(|(_, file)| !file.is_empty()).map(|(pool, _)| pool);
+        self.all
+            || self.volumes.iter().any(|name| name == source)
+            || self.pools.iter().any(|name| Some(name.as_str()) == pool)
+            || self.prefixes.iter().any(|prefix| source.starts_with(prefix))
+    }
+
+    /// Whether it has options of feature level `WHOLE_COPIES`.
+    pub fn needs_whole_copies(&self) -> bool {
+        self.has_patterns() || [self.keep_daily, self.keep_weekly, self.keep_monthly] != [0; 3]
+    }
+
+    /// Whether it saves more than the names that it lists.
+    pub const fn has_patterns(&self) -> bool {
+        self.all || !self.pools.is_empty() || !self.prefixes.is_empty()
+    }
+}
+
 impl BackupSchedule {
     pub fn name(&self) -> &str {
         self.plan.as_ref().map_or("", |plan| &plan.name)

@@ -46,6 +46,8 @@ pub struct Visit {
     is_foreign: bool,
     /// The switch of the cluster.
     pub is_public_blocked: bool,
+    /// The longest retention in compliance mode that the quotas of the bucket allow.
+    pub lock_days_max: Option<u64>,
 }
 
 /// One request at one bucket, with the checks that it has passed.
@@ -117,6 +119,7 @@ impl Access {
             None => (self.kept.learn(bucket_id, name, &bucket.settings().await.or_s3()?), true),
         };
         let visit = Visit {
+            lock_days_max: self.gateway.lock_days_max(name),
             sender: Arc::clone(sender),
             bucket: name.to_owned(),
             has_bucket,

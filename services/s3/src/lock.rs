@@ -68,6 +68,27 @@ pub async fn require(gate: &Gate) -> S3Result {
     gate.require(move |_, terms| if terms.has_lock { Ok(()) } else { Err(missing()) }).await
 }
 
+/// The days for which no operator could delete an object with this retention.
+pub fn compliance_days(retention: Retention) -> u64 {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    // The clock of a client may be ahead, as far as its signature allows.
+    const SKEW_MS: u64 = 15 * 60_000;
+    let left_ms = retention.until_unix_ms.saturating_sub(wire::now_unix_ms() + SKEW_MS);
+    if retention.is_compliance { left_ms.div_ceil(DAY_MS) } else { 0 }
+}
+
+/// Refuses more days in compliance mode than a quota allows. `None`: those of the bucket's default.
+pub async fn admit(gate: &Gate, days: Option<u64>) -> S3Result {
+    gate.require(move |visit, terms| match (days.unwrap_or(terms.compliance_days.into()), visit.lock_days_max) {
+        (days, Some(max)) if days > max => Err(s3_error!(
+            AccessDenied,
+            "a retention of {days} days in compliance mode is longer than the {max} that the quota allows; shorten it, or the default of the bucket"
+        )),
+        _ => Ok(()),
+    })
+    .await
+}
+
 /// Adds the lock of an object to a reply.
 pub fn show(headers: &mut HeaderMap, attributes: &Attributes) {
     if let Some(retention) = attributes.retention {

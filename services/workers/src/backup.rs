@@ -6,7 +6,9 @@ use std::sync::Arc;
 use xsan_client::{ControlClient, Options};
 use xsan_protocol::proto::{BackupPlan, BackupResult, BackupSchedule};
 use xsan_rpc::Dialer;
-use xsan_transfer::backup::{self, CreateOptions, Passphrase, Place, S3Keys, S3Settings};
+use xsan_transfer::backup::{
+    self, Batch, Calendar, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection,
+};
 use xsan_transfer::{HttpSettings, Monitor, Notice, Observer, TransferError};
 
 use super::{Surroundings, report};
@@ -25,7 +27,7 @@ impl Observer for Log {
     }
 }
 
-fn options(plan: BackupPlan, surroundings: &Surroundings) -> CreateOptions {
+fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
     let keys = given(plan.access_key).zip(given(plan.secret_key));
     let variable = |name: &str| Some((name.to_owned(), given(std::env::var(name).ok()?)?));
@@ -48,13 +50,47 @@ fn options(plan: BackupPlan, surroundings: &Surroundings) -> CreateOptions {
         s3,
         passphrase: given(plan.passphrase).map(Passphrase::new),
     };
-    CreateOptions {
+    let options = CreateOptions {
         chain_max: u16::try_from(plan.chain_max).unwrap_or(u16::MAX),
         keep: NonZero::new(plan.keep),
         new_repository: plan.new_repository,
         temporary_directory: surroundings.data_dir.clone(),
         ..CreateOptions::new(plan.volumes, place)
+    };
+    Batch {
+        options,
+        selection: Selection { pools: plan.pools, prefixes: plan.prefixes, all: plan.all },
+        calendar: Calendar { days: plan.keep_daily, weeks: plan.keep_weekly, months: plan.keep_monthly },
+        schedule: Some(plan.name),
     }
+}
+
+/// The worst problem of a backup. Empty: it has none.
+fn problem(Outcome { done, unsaved }: &Outcome<Vec<Saved>>) -> String {
+    let failed = unsaved.first().map(|first| {
+        let (count, cause) =
+            (unsaved.iter().map(|one| one.sources.len()).sum::<usize>(), describe(&first.cause));
+        match done.len() {
+            0 => cause,
+            saved => format!(
+                "{count} of {} sources have no new point, first {}: {cause}",
+                count + saved,
+                first.sources[0]
+            ),
+        }
+    });
+    let lacking = done.iter().find_map(|Saved { point, .. }| {
+        Some(format!(
+            "the point of {} lacks {}; move that into the same pool",
+            point.volume,
+            point.missing.as_ref()?
+        ))
+    });
+    let kept = done.iter().find_map(|one| one.problem.as_ref()).map(describe);
+    failed
+        .or(lacking)
+        .or(kept.map(|cause| format!("it is saved, but older points stay: {cause}")))
+        .unwrap_or_default()
 }
 
 fn describe(error: &TransferError) -> String {
@@ -65,17 +101,12 @@ pub async fn run(surroundings: Surroundings, schedule: BackupSchedule) {
     let (name, appointment) = (schedule.name().to_owned(), schedule.worker.unwrap_or_default().appointment);
     let client = ControlClient::new(vec![surroundings.control.into()], Options::default());
     let client = client.with_dialer(Dialer::Node(surroundings.trust.clone()));
-    let (monitor, options) = (
-        Monitor::new(Arc::new(Log(name.clone()))),
-        options(schedule.plan.unwrap_or_default(), &surroundings),
-    );
-    let (point, problem) = match backup::create_scheduled(&client, &monitor, options, Some(name.clone()))
-        .await
-    {
-        Ok(saved) => {
-            let problem = saved.iter().find_map(|one| one.problem.as_ref()).map(describe);
-            let problem = problem.map(|problem| format!("it is saved, but older points stay: {problem}"));
-            (saved.first().map(|one| one.point.id.clone()).unwrap_or_default(), problem.unwrap_or_default())
+    let (monitor, batch) =
+        (Monitor::new(Arc::new(Log(name.clone()))), batch(schedule.plan.unwrap_or_default(), &surroundings));
+    // If some sets have succeeded, the backup is not repeated early. Their further points would displace older ones.
+    let (point, problem) = match backup::create_batch(&client, &monitor, batch).await {
+        Ok(outcome) => {
+            (outcome.done.first().map(|one| one.point.id.clone()).unwrap_or_default(), problem(&outcome))
         }
         Err(error) => (String::new(), describe(&error)),
     };

@@ -12,7 +12,7 @@ use xsan_client::{Change, Refusal};
 use xsan_protocol::proto::points_client::PointsClient;
 use xsan_protocol::proto::transfer_order::Volume;
 use xsan_protocol::proto::{
-    MeasureRoomRequest, PointPiece, ReadPointRequest, TransferOrder, TransferPlace, TransferReport,
+    Backing, MeasureRoomRequest, PointPiece, ReadPointRequest, TransferOrder, TransferPlace, TransferReport,
 };
 use xsan_rpc::Dialer;
 use xsan_transfer::TransferError;
@@ -117,19 +117,27 @@ impl Transfer<'_> {
             let (volume, offset) =
                 (&volumes[index as usize], if index == start.index { start.offset } else { 0 });
             let request = ReadPointRequest { offset, ..volume.request.unwrap_or_default() };
-            let differs = match request.only_digest {
-                true => self.differs(volume, request).await?,
-                false => self.copy(index, volume, request).await.map(|()| false)?,
+            let (differs, backing) = match request.only_digest {
+                true => (self.differs(volume, request).await?, None),
+                false => (false, self.copy(index, volume, request).await?),
             };
-            if differs || index as usize + 1 == volumes.len() || self.reported_at.elapsed() >= REPORT_INTERVAL
+            let has_news = differs || backing.is_some();
+            if has_news
+                || index as usize + 1 == volumes.len()
+                || self.reported_at.elapsed() >= REPORT_INTERVAL
             {
-                self.report(TransferPlace { index: index + 1, offset: 0 }, differs).await?;
+                self.report(TransferPlace { index: index + 1, offset: 0 }, differs, backing).await?;
             }
         }
         Ok(())
     }
 
-    async fn report(&mut self, place: TransferPlace, differs: bool) -> Result<(), Failure> {
+    async fn report(
+        &mut self,
+        place: TransferPlace,
+        differs: bool,
+        backing: Option<Backing>,
+    ) -> Result<(), Failure> {
         let (mirror, appointment, sent_bytes) = (self.order.mirror, self.order.appointment, self.sent_bytes);
         let one = TransferReport {
             mirror,
@@ -137,6 +145,7 @@ impl Transfer<'_> {
             place: Some(place),
             sent_bytes,
             differs,
+            backing,
             problem: String::new(),
         };
         let work = &self.surroundings.work;
@@ -169,12 +178,23 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    async fn copy(&mut self, index: u32, volume: &Volume, request: ReadPointRequest) -> Result<(), Failure> {
+    /// Returns the backing file of the volume, if the cluster does not know it yet.
+    async fn copy(
+        &mut self,
+        index: u32,
+        volume: &Volume,
+        request: ReadPointRequest,
+    ) -> Result<Option<Backing>, Failure> {
         let asked =
             async { if volume.size_bytes == 0 { Ok(None) } else { self.ask(request).await.map(Some) } };
         let (pieces, local) = tokio::try_join!(asked, self.open(volume))?;
         let mut receiver = Receiver::new(local);
-        let result = self.receive(index, request, pieces, &mut receiver).await;
+        let result = async {
+            self.receive(index, request, pieces, &mut receiver).await?;
+            let Some(known) = &volume.backing else { return Ok(None) };
+            Ok(Some(receiver.backing().await?).filter(|found| found != known))
+        };
+        let result = result.await;
         receiver.close().await;
         result
     }
@@ -205,7 +225,7 @@ impl Transfer<'_> {
             (at, self.sent_bytes) = (piece.end, self.sent_bytes + piece.encoded_len() as u64);
             if at < size_bytes && self.reported_at.elapsed() >= REPORT_INTERVAL {
                 receiver.flush().await?;
-                self.report(TransferPlace { index, offset: at }, false).await?;
+                self.report(TransferPlace { index, offset: at }, false, None).await?;
             }
         }
         Ok(receiver.flush().await?)

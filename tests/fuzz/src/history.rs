@@ -6,7 +6,7 @@
 //!
 //! Format of a line: the encoded command in hexadecimal, the map version, the CRC-64 of the state's image.
 
-mod commands;
+pub(crate) mod commands;
 
 use anyhow::Context as _;
 use prost::Message;

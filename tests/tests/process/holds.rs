@@ -137,4 +137,26 @@ fn guests_share_backing_files_isos_and_snapshots() {
             .refused_with(&[Code::VolumeAttached], &["a at node-001, b at"])
             .unwrap();
     }
+
+    // Regression: the backup of a file that a guest writes lacked its backing file, or the overlay on top of it.
+    let repository = tempfile::tempdir_in(cluster.directory()).unwrap();
+    let save = |file: &str| {
+        let points =
+            cluster.cli_json(&["backup", "create", file, "-r", repository.path().to_str().unwrap()]).unwrap();
+        json!(
+            points
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|one| json!([one["volume"], one["missing"]]))
+                .collect::<Vec<_>>()
+        )
+    };
+    assert_eq!(save("xsan-pool/a"), json!([["xsan-pool/a", null], ["xsan-pool/base", null]]));
+    let only_vda = ["--disk-only", "--diskspec", "vdb,snapshot=no"];
+    libvirt.virsh(&[&["snapshot-create-as", "a", "top"], &only_vda[..]].concat()).unwrap();
+    assert_eq!(
+        save("xsan-pool/a"),
+        json!([["xsan-pool/a", null], ["xsan-pool/a.top", null], ["xsan-pool/base", null]])
+    );
 }

@@ -18,6 +18,8 @@ use xsan_tests::support::wait::{Look, until};
 
 #[path = "mirrors/faults.rs"]
 mod faults;
+#[path = "mirrors/standby.rs"]
+mod standby;
 
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
@@ -166,12 +168,19 @@ fn file_systems_and_object_stores_fail_over_and_return() {
     ok(a, "bucket create photos");
     ok(b, "bucket create local");
     put(a, "one");
+    ok(a, "bucket set photos --public-read");
     ok(a, "mirror create shared home: --store default --to site-b --every 1h");
     sites.sync(0, "shared").unwrap();
     refused(b, "file ls home:/", Code::Standby, "home");
     ok(b, "mirror test shared");
     assert!(in_the_end(b, "file ls home-test:/").contains("one"));
     assert!(in_the_end(b, "object list photos-test").contains("one"));
+    // Regression: its policy names the original, so the copy refused all requests of S3.
+    let url = format!("https://{}:9000/photos-test/one", b.node(0).control.ip());
+    let mut curl = std::process::Command::new("curl");
+    let answer =
+        xsan_tests::cluster::Answer::of(curl.args(["-sS", "--insecure", "--noproxy", "*", &url])).unwrap();
+    assert!(answer.stdout.starts_with("oneone"), "{answer:?}");
     in_the_end(b, "mirror test shared --end");
 
     put(a, "two");

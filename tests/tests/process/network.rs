@@ -4,6 +4,7 @@
 //! The groups stop changing during the fault and after it.
 //! Each node has its own network namespace, which needs root.
 
+use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -221,6 +222,41 @@ fn a_leader_is_not_safe_to_stop_while_its_followers_have_no_contact() {
     wait_for("is safe to stop");
     cluster.switch().set((leader + 1) % 3, (leader + 2) % 3, Link::CUT);
     wait_for("has no contact with");
+}
+
+/// Regression: such a node took the snapshot of the volume that had had the name before, and denied that new ones exist.
+#[test]
+fn a_node_that_has_missed_a_rename_does_not_change_the_wrong_volume() {
+    let mut cluster = Cluster::start_switched(3, NodeOptions::small(), 6).unwrap();
+    cluster.create_volume("vm", "1MiB", 3).unwrap();
+    let leader = cluster.leader().unwrap();
+    let deaf = (leader + 1) % 3;
+    cluster.cli_at(deaf, &["snapshot", "list", "vm"]).unwrap();
+    for other in [leader, (leader + 2) % 3] {
+        cluster.switch().set(other, deaf, Link::CUT);
+    }
+    cluster.cli_at(leader, &["volume", "rename", "vm", "kept"]).unwrap();
+    let asked = Barrier::new(3);
+    let answers = thread::scope(|scope| {
+        let commands = [["snapshot", "create", "vm@s"], ["snapshot", "create", "kept@new"]];
+        let calls = commands.map(|command| {
+            let (cluster, asked) = (&cluster, &asked);
+            scope.spawn(move || {
+                asked.wait();
+                cluster.cli_at(deaf, &command).map_err(|error| error.to_string())
+            })
+        });
+        asked.wait();
+        thread::sleep(Duration::from_secs(2));
+        for other in [leader, (leader + 2) % 3] {
+            cluster.switch().set(other, deaf, Link::default());
+        }
+        calls.map(|call| call.join().unwrap())
+    });
+    cluster.heal();
+    assert!(answers[0].is_err(), "{answers:?}");
+    assert!(answers[1].as_ref().err().is_none_or(|error| !error.contains("VolumeNotFound")), "{answers:?}");
+    assert!(!cluster.cli_at(leader, &["snapshot", "list"]).unwrap().stdout.contains("kept@s"));
 }
 
 /// Cuts links, each in one direction, until the groups stop changing. Returns the time that took.

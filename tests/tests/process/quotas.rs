@@ -36,9 +36,9 @@ fn s3(cluster: &Cluster, node: usize, key: &Value, path: &str, options: &[&str])
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &secret]);
     curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]).args(options);
-    Ok(Answer::of(curl.arg(format!("http://{}:9000/{path}", objects::address(cluster, node).ip())))?
-        .succeeded()?
-        .stdout)
+    let scheme = if options.contains(&"--insecure") { "https" } else { "http" };
+    let url = format!("{scheme}://{}:9000/{path}", objects::address(cluster, node).ip());
+    Ok(Answer::of(curl.arg(url))?.succeeded()?.stdout)
 }
 
 #[test]
@@ -218,6 +218,43 @@ fn new_file_systems_and_their_snapshots_stop_at_the_quota_and_the_tenant_is_told
     })?;
     for line in ["--json cluster status", "events"] {
         ensure!(!as_user("blue", line)?.succeeded()?.stdout.contains("red-"));
+    }
+    Ok(())
+}
+
+/// Regression: twelve buckets with stores of their own took 600 MiB of a quota of 10.
+#[test]
+fn stores_and_object_locks_are_bounded_and_a_tenant_sees_no_paths_of_disks() -> Result<()> {
+    let options = NodeOptions { security: Security::Secure, ..NodeOptions::one_shard() };
+    let cluster = Cluster::start_with(1, options)?;
+    cluster.run("policy set default --replica-count 1")?;
+    cluster.create_user("red", &["--role", "tenant", "--prefix", "red-"])?;
+    let as_tenant = |line: &str| cluster.cli_as("red", &Vec::from_iter(line.split(' ')));
+    cluster.run("quota set red- --used 90MiB")?;
+    as_tenant("bucket create red-1 --store red-1")?.succeeded()?;
+    as_tenant("bucket create red-2 --store red-2")?.refused_with(&[Code::TenantFull], &["object store"])?;
+    as_tenant("bucket create red-2 --store red-1")?.succeeded()?;
+
+    // Regression: a tenant could lock objects for a hundred years.
+    cluster.run("quota set red- --lock-days 30")?;
+    let key = cluster.cli_json(&["key", "create", "red-key"])?;
+    let send =
+        |path: &str, more: &[&str]| s3(&cluster, 0, &key, path, &[&["--insecure", "-XPUT"], more].concat());
+    wait_for("S3", || send("red-vault", &["-H", "x-amz-bucket-object-lock-enabled: true"]))?;
+    let put = |mode: &str| {
+        let (mode, until) = (
+            format!("x-amz-object-lock-mode: {mode}"),
+            "x-amz-object-lock-retain-until-date: 2099-01-01T00:00:00Z",
+        );
+        send("red-vault/a", &["-d", "a", "-H", &mode, "-H", until])
+    };
+    let answers = [put("GOVERNANCE")?, put("COMPLIANCE")?];
+    ensure!(answers[0].is_empty() && answers[1].contains("the quota allows"), "{answers:?}");
+
+    let device = cluster.node(0).device_file().display().to_string();
+    ensure!(cluster.run("--json device list")?.contains(&device));
+    for line in ["--json device list", "--json cluster status"] {
+        ensure!(!as_tenant(line)?.succeeded()?.stdout.contains(&device), "{line}");
     }
     Ok(())
 }

@@ -18,6 +18,8 @@ mod failover;
 pub mod guards;
 #[path = "repositories/schedules.rs"]
 mod schedules;
+#[path = "repositories/selections.rs"]
+pub mod selections;
 
 const MIB: usize = 1 << 20;
 

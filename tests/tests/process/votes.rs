@@ -1,9 +1,12 @@
 //! Which nodes vote in Raft. Maintenance and removal count the votes, and not only replicas.
 
+use std::time::Duration;
+
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
+use xsan_tests::faults::flushes::SlowFlushes;
 
 /// Regression: the maintenance of the only voter was accepted, and all I/O stopped with that node.
 #[test]
@@ -75,4 +78,19 @@ fn votes_follow_the_operator_and_leave_dead_nodes() {
     cluster.run("cluster set down-out-interval 10min").unwrap();
     cluster.kill_node(2).unwrap();
     cluster.run("cluster set down-out-interval 11min").unwrap();
+}
+
+/// Regression: `health` exited with 0, and `safe-to-stop` passed a node whose stop ended the quorum.
+#[test]
+fn a_voter_whose_log_hangs_does_not_count() {
+    let cluster = Cluster::start_small(3).unwrap();
+    wait_voters(&cluster, &[0, 1, 2]);
+    let control = cluster.node(2).child("xsan-control").unwrap();
+    let hang = SlowFlushes::of(control.pid, Duration::from_secs(600)).unwrap();
+    cluster.run("policy create first").unwrap();
+    cluster.wait_finding("NO_QUORUM_MARGIN", "cluster", true).unwrap();
+    let answer = cluster.cli(&["node", "safe-to-stop", "node-002"]).unwrap();
+    assert!(answer.exit_code != Some(0) && answer.stdout.contains("majority"), "{answer:?}");
+    drop(hang);
+    cluster.wait_finding("NO_QUORUM_MARGIN", "cluster", false).unwrap();
 }

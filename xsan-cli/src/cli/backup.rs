@@ -10,7 +10,7 @@ use clap::Subcommand;
 use xsan_client::ControlClient;
 use xsan_common::logging::output::note;
 use xsan_common::process::exit;
-use xsan_transfer::backup::{self, Saved};
+use xsan_transfer::backup::{self, Outcome, Saved, Unsaved};
 
 use super::properties::PropertyOptions;
 use super::transfer::{monitor, s3_settings};
@@ -22,12 +22,13 @@ pub enum BackupCommand {
     /// Copy the changes since the last backup of each volume, file system or bucket to a repository, while clients use them
     #[command(
         after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
+        xsan-cli backup create --pool xsan-pool --repository /mnt/backups --keep-daily 7 --keep-monthly 12\n  \
         xsan-cli backup create home: photos/ --repository /mnt/backups\n  \
         xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
         All named volumes are saved at one point in time, and each file system at one of its own.\n\
-        A bucket is saved key by key.\n\
+        A file of a pool is saved with its backing files and overlays. A bucket is saved key by key.\n\
         Each volume and file system keeps one snapshot, for its next backup.\n\
-        No point is deleted before all volumes are saved."
+        No point is deleted before all named volumes are saved."
     )]
     Create(CreateOptions),
     /// List the points of a repository. It needs no cluster
@@ -97,10 +98,46 @@ pub struct DeleteOptions {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub struct CreateOptions {
+pub struct Sources {
     /// Names of the volumes, file systems and buckets. NAME: always means a file system, and NAME/ a bucket
-    #[arg(required = true, value_name = "VOLUME")]
+    #[arg(required_unless_present_any = ["pool", "prefix", "all"], value_name = "VOLUME")]
     volumes: Vec<String>,
+    /// Also all files of this libvirt pool; it can be repeated
+    #[arg(long)]
+    pool: Vec<String>,
+    /// Also all volumes, file systems and buckets whose names begin with this; it can be repeated
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Vec<String>,
+    /// Also all other volumes, file systems and buckets
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Periods {
+    /// Keep the first point of each of the last COUNT days that have one, in UTC. Without --keep, the newest point stays too
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_daily: Option<u32>,
+    /// The same for weeks
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_weekly: Option<u32>,
+    /// The same for months
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_monthly: Option<u32>,
+}
+
+impl From<Periods> for backup::Calendar {
+    fn from(given: Periods) -> Self {
+        let [days, weeks, months] =
+            [given.keep_daily, given.keep_weekly, given.keep_monthly].map(Option::unwrap_or_default);
+        Self { days, weeks, months }
+    }
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct CreateOptions {
+    #[command(flatten)]
+    sources: Sources,
     #[command(flatten)]
     place: Place,
     /// Copy all data, so that the new point needs no earlier one
@@ -113,6 +150,8 @@ pub struct CreateOptions {
     /// Afterwards, delete the points of each volume that the newest COUNT points do not need. Those of schedules stay [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    #[command(flatten)]
+    periods: Periods,
     /// Let --keep also delete the points of other volumes with the same name, such as one that this volume replaces,
     /// and the last point from before a loss of data
     #[arg(long, requires = "keep")]
@@ -157,7 +196,7 @@ pub struct RestoreOptions {
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) -> Result<Shown, Failure> {
     match command {
-        BackupCommand::Create(options) => create(client, options, as_json).await.map(Shown::from),
+        BackupCommand::Create(options) => create(client, options, as_json).await,
         BackupCommand::Restore(options) => restore(client, options, as_json).await.map(Shown::from),
         BackupCommand::List(selection) => list(selection, false, as_json).await,
         BackupCommand::Verify(selection) => list(selection, true, as_json).await,
@@ -166,9 +205,10 @@ pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) 
     }
 }
 
-async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> Result<String, Failure> {
+async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> Result<Shown, Failure> {
+    let Sources { volumes, pool: pools, prefix: prefixes, all } = given.sources;
     let options = backup::CreateOptions {
-        volumes: given.volumes,
+        volumes,
         place: given.place.open()?,
         full: given.full,
         chain_max: given.chain_max,
@@ -177,16 +217,31 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
         new_repository: given.new_repository,
         temporary_directory: std::env::temp_dir(),
     };
+    let selection = backup::Selection { pools, prefixes, all };
+    let batch = backup::Batch { selection, calendar: given.periods.into(), ..options.into() };
     if given.dry_run {
-        return Ok(show::plan(&backup::plan(client, &monitor(), options).await?, as_json));
+        let Outcome { done, unsaved } = backup::plan_batch(client, &monitor(), batch).await?;
+        return with_failures((!done.volumes.is_empty()).then(|| show::plan(&done, as_json)), unsaved);
     }
-    let saved = backup::create(client, &monitor(), options).await?;
+    let Outcome { done: saved, unsaved } = backup::create_batch(client, &monitor(), batch).await?;
     for Saved { point, deleted, .. } in &saved {
         for id in &deleted.unfinished {
             note(format_args!("note: the files of {}@{id} are deleted; its backup had failed", point.volume));
         }
     }
-    Ok(show::saved(&saved, as_json))
+    with_failures((!saved.is_empty()).then(|| show::saved(&saved, as_json)), unsaved)
+}
+
+/// `text` is the result of the sets that have succeeded. Without any, the last failure is that of the command.
+fn with_failures(text: Option<String>, mut unsaved: Vec<Unsaved>) -> Result<Shown, Failure> {
+    let last = unsaved.pop_if(|_| text.is_none());
+    for Unsaved { sources, cause } in &unsaved {
+        note(format_args!("no new point of {}:", sources.join(", ")));
+        crate::failure::transfer::text(cause).lines().for_each(note);
+    }
+    let text =
+        text.ok_or_else(|| last.map_or(backup::BackupError::NothingSelected.into(), |last| last.cause))?;
+    Ok(Shown { text, exit_code: if unsaved.is_empty() { exit::DONE } else { exit::REFUSED } })
 }
 
 async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -> Result<String, Failure> {

@@ -8,6 +8,7 @@ use xsan_client::view::json;
 use xsan_client::view::quota::TenantQuotaView;
 use xsan_common::config::size::Amount;
 use xsan_common::logging::output::note;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::SetTenantQuotaRequest;
 
 use super::properties::{count_or_off, rate_or_off};
@@ -54,6 +55,9 @@ pub struct SetOptions {
     /// Data per second through all nodes, for example 200MB, or off
     #[arg(long, value_name = "SIZE", value_parser = rate_or_off)]
     rate_max: Option<u64>,
+    /// Longest object lock in compliance mode, which no operator can end, or off
+    #[arg(long, value_name = "DAYS", value_parser = count_or_off)]
+    lock_days: Option<u64>,
     /// Show the quota beside the present use, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -67,8 +71,9 @@ fn list(views: &[TenantQuotaView]) -> String {
     let of = |used: String, max: Option<String>| {
         max.map_or_else(|| used.clone(), |max| format!("{used} of {max}"))
     };
+    let has_locks = views.iter().any(|view| view.lock_days_max.is_some());
     let row = |view: &TenantQuotaView| {
-        vec![
+        let mut row = vec![
             view.prefix.clone(),
             of(view.used_bytes.map_or_else(|| "?".to_owned(), size), view.used_bytes_max.map(size)),
             of(size(view.provisioned_bytes), view.provisioned_bytes_max.map(size)),
@@ -76,9 +81,11 @@ fn list(views: &[TenantQuotaView]) -> String {
             view.iops_max.map_or_else(|| "-".to_owned(), number),
             view.rate_max.map_or_else(|| "-".to_owned(), |rate| size(rate) + "/s"),
             if view.is_full { "full" } else { view.used_bytes.map_or("unknown", |_| "ok") }.to_owned(),
-        ]
+        ];
+        row.extend(has_locks.then(|| view.lock_days_max.map_or_else(|| "-".to_owned(), number)));
+        row
     };
-    let columns = [
+    let mut columns = vec![
         Text("PREFIX"),
         Number("USED"),
         Number("PROVISIONED"),
@@ -87,6 +94,7 @@ fn list(views: &[TenantQuotaView]) -> String {
         Number("RATE MAX"),
         Text("STATE"),
     ];
+    columns.extend(has_locks.then_some(Number("LOCK DAYS")));
     if views.is_empty() { "no quotas".to_owned() } else { table(&columns, views.iter().map(row)) }
 }
 
@@ -97,7 +105,12 @@ pub fn warn_of_overlap(one: &str, other: &str) {
 }
 
 async fn set(client: &ControlClient, options: SetOptions, as_json: bool) -> Result<String, Failure> {
-    let SetOptions { prefix, used, provisioned, names, iops_max, rate_max, dry_run, yes } = options;
+    let SetOptions { prefix, used, provisioned, names, iops_max, rate_max, lock_days, dry_run, yes } =
+        options;
+    // A node of release 0.4.0 would ignore it.
+    if lock_days.is_some() {
+        client.require_level(FeatureLevel::WHOLE_COPIES, &format!("quota {prefix}")).await?;
+    }
     let send = async |dry_run| {
         let request = SetTenantQuotaRequest {
             prefix: prefix.clone(),
@@ -106,6 +119,7 @@ async fn set(client: &ControlClient, options: SetOptions, as_json: bool) -> Resu
             names_max: names,
             iops_max,
             rate_max,
+            lock_days_max: lock_days,
             dry_run,
         };
         client

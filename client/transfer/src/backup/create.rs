@@ -1,4 +1,4 @@
-//! Makes a backup: takes snapshots, copies their changes, and deletes what is no longer needed.
+//! Makes the backup of one set: takes snapshots, copies their changes, and deletes what is no longer needed.
 //!
 //! The snapshot of a point stays until a later point of that repository and maker has all its volumes.
 //!
@@ -6,6 +6,7 @@
 //! - No point is deleted before the new point exists for all volumes.
 //! - A point is deleted before the one that it builds on. So each listed point can be restored, also after a kill.
 
+mod batch;
 mod clean;
 
 use std::num::NonZero;
@@ -14,15 +15,15 @@ use std::path::{Path, PathBuf};
 use xsan_client::view::id;
 use xsan_client::{ChangesHead, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
-use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
 use super::chunks::Target;
-use super::identity::{Identity, SnapshotName, new_point_id};
+use super::identity::{Identity, SnapshotName};
 use super::packing::{Passphrase, Seal};
-use super::point::{Catalog, FORMAT, Maker, OwnValues, PartWriter, Point, sealed_throughout};
+use super::point::{Catalog, FORMAT, Maker, OwnValues, PartWriter, Point, Ties};
 use super::prune::last_before_loss;
 use super::repository::{Place, Repository};
+use super::selection::Chains;
 use super::{buckets, files, source};
 use crate::diff::write_changes;
 use crate::error::backup::{BackupError, Damage, Loss};
@@ -31,6 +32,7 @@ use crate::job::{self, Job, unblocked};
 use crate::monitor::{Monitor, Notice, Stage};
 use crate::properties::has_policy;
 use crate::saved::{PointInfo, SourceKind};
+pub use batch::{Batch, Outcome, create, create_batch, plan, plan_batch};
 
 /// The replicas of a new volume, unless its policy or the configuration names their number.
 const REPLICAS_USUAL: u32 = 2;
@@ -112,7 +114,7 @@ pub struct Planned {
     pub deletions: Deletions,
 }
 
-/// One backup.
+/// The backup of one set.
 struct Run<'a> {
     client: &'a ControlClient,
     monitor: &'a Monitor,
@@ -121,87 +123,13 @@ struct Run<'a> {
     identity: Identity,
     options: CreateOptions,
     maker: Maker,
+    chains: &'a Chains,
     /// The points before the snapshots were taken.
     earlier: Catalog,
     /// That of the new point.
     id: String,
     /// Whether it only plans, and so takes no snapshots.
     is_dry: bool,
-}
-
-/// Saves all volumes at one point in time, and each file system at one of its own. Returns them in their order.
-///
-/// # Errors
-/// The points of the first volumes may stay: see [`Notice::PointKept`]. No older point is deleted then.
-pub fn create<'a>(
-    client: &'a ControlClient,
-    monitor: &'a Monitor,
-    options: CreateOptions,
-) -> Boxed<'a, Result<Vec<Saved>, TransferError>> {
-    create_scheduled(client, monitor, options, None)
-}
-
-/// Like [`create`], for the cluster's schedule of this name. Only that schedule builds on its points, and lets them expire.
-pub fn create_scheduled<'a>(
-    client: &'a ControlClient,
-    monitor: &'a Monitor,
-    options: CreateOptions,
-    schedule: Option<String>,
-) -> Boxed<'a, Result<Vec<Saved>, TransferError>> {
-    Box::pin(async move {
-        let run = Run::prepare(client, monitor, options, schedule).await?;
-        let (repository, identity, volumes) =
-            (run.repository.clone(), run.identity.clone(), &run.options.volumes);
-        // A refusal for a later volume would leave points of the first ones, with each repetition.
-        if volumes.len() > 1 {
-            run.next_points().await?;
-        }
-        unblocked(move || identity.write(&repository)).await?;
-        let names = Vec::from_iter(volumes.iter().map(|volume| run.snapshot_name(volume)));
-        if let Err(cause) = source::take_snapshots(client, &names).await {
-            let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
-            if has_others || cause.code() == Code::SnapshotUnflushed {
-                for volume in volumes {
-                    run.abandon(volume).await;
-                }
-            }
-            return Err(cause);
-        }
-        let mut saved = Vec::new();
-        for volume in volumes {
-            match Box::pin(run.copy(volume)).await {
-                Ok(point) => saved.push(point),
-                Err(cause) => {
-                    run.give_up(&saved).await;
-                    return Err(cause);
-                }
-            }
-        }
-        let cleanups = run.clean_up(&saved).await;
-        let reports = saved.iter().zip(cleanups).map(|(point, mut cleanup)| Saved {
-            point: PointInfo::of(point),
-            problem: cleanup.problem.take(),
-            deleted: cleanup.into_deletions(),
-        });
-        Ok(reports.collect())
-    })
-}
-
-/// Makes the checks of [`create`], and returns its decisions. It changes nothing.
-pub async fn plan(
-    client: &ControlClient,
-    monitor: &Monitor,
-    options: CreateOptions,
-) -> Result<Plan, TransferError> {
-    let run = Run { is_dry: true, ..Run::prepare(client, monitor, options, None).await? };
-    let (mut catalog, points) = run.next_points().await?;
-    points.iter().for_each(|point| catalog.assume(point.clone()));
-    let mut volumes = Vec::new();
-    for point in points {
-        let deletions = run.plan(&catalog, &point.volume, Some(&point)).await?.into_deletions();
-        volumes.push(Planned { volume: point.volume, base: point.base, deletions });
-    }
-    Ok(Plan { repository: run.repository.to_string(), writes_identity: !run.identity.is_written, volumes })
 }
 
 fn entry(status: &SnapshotStatus) -> Volume {
@@ -245,69 +173,63 @@ async fn own_values(client: &ControlClient, status: &VolumeStatus) -> Result<Own
     })
 }
 
-/// Refuses the first plain point of an encrypted repository, because the key was probably forgotten.
-fn check_plain(monitor: &Monitor, repository: &Repository, catalog: &Catalog) -> Result<(), TransferError> {
-    if repository.passphrase.is_some() || catalog.points.iter().any(|point| point.seal.is_none()) {
-        return Ok(());
-    }
-    // A folder of another user must not stop the backup.
-    let sealed = sealed_throughout(repository).unwrap_or_else(|cause| {
-        monitor.warn(format_args!("the new points are not encrypted, but others may be: {cause}"));
-        None
-    });
-    sealed.map_or(Ok(()), |point| point.key(repository).map(drop))
-}
-
-impl<'a> Run<'a> {
-    /// Names a snapshot, a missing volume, or an unusable or wrong repository before anything changes.
-    async fn prepare(
-        client: &'a ControlClient,
-        monitor: &'a Monitor,
-        mut options: CreateOptions,
-        schedule: Option<String>,
-    ) -> Result<Self, TransferError> {
-        for name in &mut options.volumes {
-            *name = source::in_use(client, monitor, name).await?;
-        }
-        let (place, monitor_copy) = (options.place.clone(), monitor.clone());
-        let repository = unblocked(move || Repository::open(&monitor_copy, &place)).await?;
-        let (mut volumes, mut snapshots) = (Vec::new(), Vec::new());
-        for volume in &options.volumes {
-            snapshots.extend(source::snapshots(client, volume).await?);
-            volumes.extend(source::status(client, volume).await?.volume);
-        }
-        client.learn_addresses().await?;
-        let cluster = client.cluster_status().await?.cluster_id;
-        snapshots.extend(source::all_snapshots(client).await?);
-        let snapshots = Vec::from_iter(snapshots.iter().map(|one| entry(one).name));
-        let (reader, own, given, monitor_copy) =
-            (repository.clone(), cluster.clone(), options.clone(), monitor.clone());
-        let (identity, earlier) = unblocked(move || {
-            let (catalog, is_new) = (Catalog::read_volumes(&reader, &given.volumes)?, given.new_repository);
-            let identity =
-                Identity::admit(&monitor_copy, (&reader, &catalog), &own, &volumes, &snapshots, is_new)?;
-            if identity.is_written && !given.full {
-                check_plain(&monitor_copy, &reader, &catalog)?;
-            }
-            Ok::<_, TransferError>((identity, catalog))
-        })
-        .await?;
-        Ok(Self {
-            client,
-            monitor,
-            cluster,
-            repository,
-            identity,
-            maker: Maker { schedule, keep: options.keep },
-            earlier,
-            options,
-            id: new_point_id(),
-            is_dry: false,
-        })
-    }
-}
-
 impl Run<'_> {
+    /// Saves all volumes at one point in time, and each file system at one of its own. Returns them in their order.
+    async fn save(&self) -> Result<Vec<Saved>, TransferError> {
+        let (repository, identity, volumes) =
+            (self.repository.clone(), self.identity.clone(), &self.options.volumes);
+        // A refusal for a later volume would leave points of the first ones, with each repetition.
+        if volumes.len() > 1 {
+            self.next_points().await?;
+        }
+        unblocked(move || identity.write(&repository)).await?;
+        let names = Vec::from_iter(volumes.iter().map(|volume| self.snapshot_name(volume)));
+        if let Err(cause) = source::take_snapshots(self.client, &names).await {
+            let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
+            if has_others || cause.code() == Code::SnapshotUnflushed {
+                for volume in volumes {
+                    self.abandon(volume).await;
+                }
+            }
+            return Err(cause);
+        }
+        let mut saved = Vec::new();
+        for volume in volumes {
+            match Box::pin(self.copy(volume)).await {
+                Ok(point) => saved.push(point),
+                Err(cause) => {
+                    self.give_up(&saved).await;
+                    return Err(cause);
+                }
+            }
+        }
+        let cleanups = self.clean_up(&saved).await;
+        let reports = saved.iter().zip(cleanups).map(|(point, mut cleanup)| Saved {
+            point: PointInfo::of(point),
+            problem: cleanup.problem.take(),
+            deleted: cleanup.into_deletions(),
+        });
+        Ok(reports.collect())
+    }
+
+    /// Makes the checks of `save`, and returns its decisions.
+    async fn foresee(&self) -> Result<Vec<Planned>, TransferError> {
+        let (mut catalog, points) = self.next_points().await?;
+        let now_unix_ms = super::now_unix_ms();
+        let points = Vec::from_iter(
+            points
+                .into_iter()
+                .map(|point| Point { created_unix_ms: point.created_unix_ms.max(now_unix_ms), ..point }),
+        );
+        points.iter().for_each(|point| catalog.assume(point.clone()));
+        let mut volumes = Vec::new();
+        for point in points {
+            let deletions = self.plan(&catalog, &point.volume, Some(&point)).await?.into_deletions();
+            volumes.push(Planned { volume: point.volume, base: point.base, deletions });
+        }
+        Ok(volumes)
+    }
+
     fn snapshot_name(&self, volume: &str) -> String {
         self.identity.snapshot_name(volume, &self.id, &self.maker)
     }
@@ -468,6 +390,19 @@ impl Run<'_> {
             tree_part: None,
             seal,
             maker: Some(self.maker.clone()),
+            backing: None,
+            missing: None,
+            ties: Ties {
+                is_implicit: self.chains.implicit.contains(volume),
+                needed_by: self.chains.needed_by(volume, &self.options.volumes),
+                brought: self
+                    .options
+                    .volumes
+                    .iter()
+                    .filter(|one| self.chains.brought.contains(*one))
+                    .cloned()
+                    .collect(),
+            },
         };
         Ok((point, base.map(|(_, status)| status)))
     }
@@ -479,7 +414,13 @@ impl Run<'_> {
         let own = snapshots.iter().find(|status| entry(status).name == name);
         let own = own.ok_or_else(|| BackupError::SnapshotDeleted { snapshot: name.clone() })?;
         let (point, base) = self.next_point(volume, &catalog, &snapshots).await?;
+        let (backing, missing) = self.chains.needs(self.client, &name, &self.options.volumes).await?;
+        if let Some(missing) = &missing {
+            self.monitor.warn(format_args!("the point of {volume} lacks {missing}"));
+        }
         let point = Point {
+            backing,
+            missing,
             created_unix_ms: entry(own).created_unix_ms.max(point.created_unix_ms),
             size_bytes: entry(own).size_bytes,
             content_id: id(own.content_id),

@@ -196,8 +196,11 @@ mod tests {
             .each_ref()
             .map(|one| Repository::from(crate::backup::repository::Files::Directory(one.path().into())));
         let identity = admit(&first, "vm", &["vm@backup-of-monday".to_owned()]).expect("the first backup");
-        let taken =
-            [identity.snapshot_name("vm", POINT, &Maker { schedule: Some("nightly".into()), keep: None })];
+        let taken = [identity.snapshot_name(
+            "vm",
+            POINT,
+            &Maker { schedule: Some("nightly".into()), ..Maker::default() },
+        )];
         for (repository, volume) in [(&first, "vm"), (&first, "other"), (&second, "vm")] {
             assert_eq!(admit(repository, volume, &taken).err(), Some(Code::RepositoryMissing));
         }
@@ -222,7 +225,7 @@ mod tests {
         let identity =
             Identity { place: "0a1b2c".into(), ids: vec!["0123456789ab".into()], is_written: true };
         let makers = [None, Some("nightly"), Some("hourly")]
-            .map(|name| Maker { schedule: name.map(String::from), keep: None });
+            .map(|name| Maker { schedule: name.map(String::from), ..Maker::default() });
         for maker in &makers {
             let text = identity.snapshot_name("vm", POINT, maker);
             let name = SnapshotName::parse(&text).expect("of a backup");

@@ -130,22 +130,28 @@ fn read(
     Ok(Listing { repository: repository.to_string(), points, problems, lost_count })
 }
 
-/// Returns an error for each newest point that lacks a volume, unless its backup may still be running.
+/// Returns an error for each newest point that lacks a volume or a backing file, unless its backup may still be running.
 fn partial_points(monitor: &Monitor, catalog: &Catalog, states: &[PointState]) -> Vec<RepositoryError> {
     let mut errors = Vec::new();
     // An older one is no problem: a later backup has made up for it, or its other volumes have expired.
     let newest = states.chunk_by(|a, b| a.point.volume == b.point.volume).filter_map(<[PointState]>::last);
-    for PointState { point, lacks, .. } in newest.filter(|state| !state.lacks.is_empty()) {
+    for PointState { point, lacks, .. } in newest {
+        let (name, missing) = (format!("{}@{}", point.volume, point.id), point.missing.clone());
+        if lacks.is_empty() {
+            errors.extend(
+                missing.map(|missing| RepositoryError::PointPartial { point: name, lacks: vec![missing] }),
+            );
+            continue;
+        }
         let may_run = now_unix_ms().saturating_sub(point.created_unix_ms) < RUNNING_MS_MAX
             && lacks.iter().any(|volume| catalog.unfinished(volume).contains(&point.id));
-        let point = format!("{}@{}", point.volume, point.id);
         if may_run {
             monitor.note(format_args!(
-                "{point} lacks {}; its backup is running, or was killed",
+                "{name} lacks {}; its backup is running, or was killed",
                 lacks.join(", ")
             ));
         } else {
-            errors.push(RepositoryError::PointPartial { point, lacks: lacks.clone() });
+            errors.push(RepositoryError::PointPartial { point: name, lacks: lacks.clone() });
         }
     }
     errors

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use xsan_client::{Change, ChangesError, ChangesReader};
 use xsan_protocol::error::Code;
 
+use super::calendar::Calendar;
 use super::packing::{Seal, pack, sha256, unpack};
 use super::repository::Repository;
 use super::stored::FILE_BYTES_MAX;
@@ -80,6 +81,26 @@ pub struct Point {
     /// Releases before 0.5.0 did not write it.
     #[serde(default)]
     pub maker: Option<Maker>,
+    /// The source that this overlay builds on. It is one of `volumes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backing: Option<String>,
+    /// A file outside the cluster that the guest's disk needs too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
+    #[serde(default)]
+    pub ties: Ties,
+}
+
+/// The relations of a point to the others of its set, as far as they decide when it expires.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Ties {
+    /// The command has not asked for this source, so its rule lets only such points expire.
+    pub is_implicit: bool,
+    /// It stays as long as one of these overlays has its point.
+    pub needed_by: Vec<String>,
+    /// The overlays that the set has brought. Their points go with it, because an overlay may exist for one backup only.
+    pub brought: Vec<String>,
 }
 
 /// A schedule, or all manual backups together. Each maker has its own chains and snapshots, and its own rule.
@@ -87,8 +108,17 @@ pub struct Point {
 #[serde(default)]
 pub struct Maker {
     pub schedule: Option<String>,
-    /// `None`: it keeps all points.
+    /// `None`: it keeps all points, unless `calendar` keeps some.
     pub keep: Option<NonZero<u32>>,
+    pub calendar: Calendar,
+}
+
+impl Maker {
+    /// How many of its newest points it keeps. `None`: all.
+    pub fn newest_count(&self) -> Option<usize> {
+        let has_calendar = self.calendar != Calendar::default();
+        self.keep.map(|keep| keep.get() as usize).or(has_calendar.then_some(1))
+    }
 }
 
 /// The values that protect a volume more than its policy does.
@@ -411,6 +441,8 @@ impl PointInfo {
             volume_created_unix_ms: point.volume_created_unix_ms,
             before_losses: point.before_losses.clone(),
             schedule: point.maker.as_ref().and_then(|maker| maker.schedule.clone()),
+            backing: point.backing.clone(),
+            missing: point.missing.clone(),
         }
     }
 }

@@ -5,6 +5,8 @@
 //! - The newest points that have all volumes of the command stay, however many later ones lack a volume.
 //! - A point stays while one that stays builds on it, while a restore reads it, or while the newest point of
 //!   another volume needs it.
+//! - The point of a backing file stays while its overlay has that point. A command that only brings a source along
+//!   deletes no point that another command has asked for.
 //! - Without `--adopt`, the points of another volume with the same name stay, and so does the last one before a loss.
 
 use std::collections::BTreeSet;
@@ -33,27 +35,37 @@ impl Rule {
         Some(Self { maker: point.maker.clone()?, volumes: point.volumes.clone() })
     }
 
-    /// The time of the oldest of `points` that it needs. `None`: it needs all, and has room for more.
-    ///
-    /// Younger points stay even if they are broken, because they may still be repaired from a copy.
-    fn oldest_ms(&self, catalog: &Catalog, points: &[&Point]) -> Option<u64> {
-        let keep = self.maker.keep?.get() as usize;
+    /// Its points that can be restored, and those of them that have all its volumes. Both lists begin with the newest.
+    fn good<'a>(&self, catalog: &Catalog, points: &[&'a Point]) -> [Vec<&'a Point>; 2] {
         let is_whole = |volume: &String, id: &str| match catalog.find(volume, id) {
             Some(point) => catalog.whole_chain(point).is_some(),
             // The catalog has only the names of the files of this volume.
             None => catalog.has(volume, id) && catalog.of(volume).next().is_none(),
         };
-        let whole = || {
-            points
-                .iter()
-                .rev()
-                .filter(|point| point.may_be_of(&self.maker) && is_whole(&point.volume, &point.id))
+        let own = points.iter().rev().copied().filter(|point| point.may_be_of(&self.maker));
+        let whole = Vec::from_iter(own.filter(|point| is_whole(&point.volume, &point.id)));
+        let is_complete = |point: &&Point| self.volumes.iter().all(|volume| is_whole(volume, &point.id));
+        let complete = whole.iter().copied().filter(is_complete).collect();
+        [whole, complete]
+    }
+
+    /// The time of the oldest of `points` that its count needs. `None`: it needs all, and has room for more.
+    ///
+    /// Younger points stay even if they are broken, because they may still be repaired from a copy.
+    fn oldest_ms(&self, catalog: &Catalog, points: &[&Point]) -> Option<u64> {
+        let (keep, [whole, complete]) = (self.maker.newest_count()?, self.good(catalog, points));
+        whole.get(keep - 1)?;
+        let kept = whole.iter().take(keep).chain(complete.iter().take(keep));
+        kept.flat_map(|point| catalog.chain(point)).flatten().map(|point| point.created_unix_ms).min()
+    }
+
+    /// The points that it keeps for their days, weeks and months.
+    fn by_calendar<'a>(&self, catalog: &Catalog, points: &[&'a Point]) -> Vec<&'a Point> {
+        let of_list = |list: Vec<&'a Point>| {
+            let kept = self.maker.calendar.kept(list.iter().rev().map(|point| point.created_unix_ms));
+            list.into_iter().filter(move |point| kept.contains(&point.created_unix_ms))
         };
-        whole().nth(keep - 1)?;
-        let complete = whole().filter(|point| self.volumes.iter().all(|volume| is_whole(volume, &point.id)));
-        let kept =
-            whole().take(keep).chain(complete.take(keep)).flat_map(|point| catalog.chain(point)).flatten();
-        kept.map(|point| point.created_unix_ms).min()
+        self.good(catalog, points).into_iter().flat_map(of_list).collect()
     }
 }
 
@@ -83,8 +95,11 @@ pub fn surplus(catalog: &Catalog, new: &Point, schedules: Option<&[Rule]>, adopt
     let own_ms = rule.oldest_ms(catalog, &with_makers).unwrap_or(0);
     let kept = own.iter().copied().filter(|point| {
         !point.may_be_of(&rule.maker)
+            || new.ties.is_implicit && !point.ties.is_implicit && rule.maker.schedule.is_none()
+            || point.ties.needed_by.iter().any(|overlay| catalog.has(overlay, &point.id))
             || point.created_unix_ms >= if point.maker.is_some() { own_ms } else { oldest_ms }
     });
+    let kept = kept.chain(rule.by_calendar(catalog, &own)).chain(rule.by_calendar(catalog, &with_makers));
     let mut needed: BTreeSet<&String> = kept.flat_map(chain).map(|point| &point.id).collect();
     let manual =
         own.iter().rev().filter_map(|point| Rule::of(point)).find(|rule| rule.maker.schedule.is_none());
@@ -94,6 +109,9 @@ pub fn surplus(catalog: &Catalog, new: &Point, schedules: Option<&[Rule]>, adopt
     });
     let shared =
         own.iter().copied().filter(|point| point.maker.is_none() && point.created_unix_ms >= shared_ms);
+    let of_calendars =
+        schedules.into_iter().flatten().chain(&manual).flat_map(|rule| rule.by_calendar(catalog, &own));
+    let shared = shared.chain(of_calendars.filter(|point| point.maker.is_none()));
     let spared = shared.flat_map(chain).filter(|point| needed.insert(&point.id)).count();
     if spared > 0 {
         let points = counted(spared);
@@ -106,7 +124,9 @@ pub fn surplus(catalog: &Catalog, new: &Point, schedules: Option<&[Rule]>, adopt
     let before_losses = BTreeSet::from_iter(companions.chain([new]).flat_map(|point| &point.before_losses));
     for &point in own.iter().rev() {
         let ends_here = |other: &&String| {
-            !new.volumes.contains(other) && catalog.newest_id(other) == Some(point.id.as_str())
+            !new.volumes.contains(other)
+                && !point.ties.brought.contains(other)
+                && catalog.newest_id(other) == Some(point.id.as_str())
         };
         let why = match point.volumes.iter().find(ends_here) {
             _ if catalog.is_being_read(point, new.created_unix_ms) => "a restore reads".to_owned(),
@@ -179,7 +199,11 @@ mod tests {
         let mut volumes = Vec::new();
         for (number, run) in runs.iter().enumerate() {
             let (schedule, run) = run.split_once('/').map_or((None, *run), |(name, rest)| (Some(name), rest));
-            let maker = Maker { schedule: schedule.map(String::from), keep: keep.try_into().ok() };
+            let maker = Maker {
+                schedule: schedule.map(String::from),
+                keep: keep.try_into().ok(),
+                ..Maker::default()
+            };
             let (named, saved) = run.split_once(':').expect("two parts");
             volumes = letters(named);
             for volume in letters(saved) {
@@ -222,7 +246,8 @@ mod tests {
     #[test]
     fn a_point_without_a_maker_goes_when_every_rule_lets_it() {
         let night = |keep: u32, volumes: &[&str]| {
-            let maker = Maker { schedule: Some("night".into()), keep: keep.try_into().ok() };
+            let maker =
+                Maker { schedule: Some("night".into()), keep: keep.try_into().ok(), ..Maker::default() };
             [Rule { maker, volumes: volumes.iter().map(ToString::to_string).collect() }]
         };
         let runs = ["old/ab:ab", "old/ab:ab", "old/a:a", "old/a:a", "night/ab:ab", "hour/a:a", "hour/a:a"];
@@ -242,6 +267,17 @@ mod tests {
             "0",
             "the second is a base"
         );
+    }
+
+    #[test]
+    fn a_calendar_keeps_the_first_whole_point_and_the_first_complete_one() {
+        let catalog = catalog_after(&["ab:a", "ab:ab", "ab:ab", "ab:ab"], 1);
+        let mut new = catalog.of("a").last().expect("a point").clone();
+        new.maker = Some(Maker {
+            calendar: crate::backup::Calendar { months: 1, ..Default::default() },
+            ..Maker::default()
+        });
+        assert_eq!(surplus(&catalog, &new, Some(&[]), false).points, ["2"]);
     }
 
     #[test]

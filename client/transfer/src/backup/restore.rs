@@ -253,6 +253,13 @@ fn find_chain(
                         "{volume} has lost data before point {id}; the last point before that was {volume}@{before}"
                     ));
                 }
+                if let Some(base) = &point.backing {
+                    let id = &point.id;
+                    monitor.note(format_args!("{volume} is an overlay, so its disk also needs {base}@{id}"));
+                }
+                if let Some(missing) = &point.missing {
+                    monitor.warn(format_args!("{} lacks {missing}", point.name()));
+                }
                 point.key(repository)?;
                 if point.seal.is_none() && repository.passphrase.is_some() {
                     monitor.warn(format_args!(

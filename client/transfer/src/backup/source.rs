@@ -6,7 +6,9 @@
 use xsan_client::{ControlClient, ObjectClient, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto::{BackupMark, FileSnapshot, SnapshotStatus, Volume, VolumeStatus};
+use xsan_protocol::proto::{
+    BackupMark, FileSnapshot, ObjectStoreStatus, SnapshotStatus, Volume, VolumeStatus,
+};
 
 use super::point::Catalog;
 use super::repository::Repository;
@@ -116,6 +118,15 @@ pub async fn status(client: &ControlClient, source: &str) -> Result<VolumeStatus
         has_lost_data: entry.has_lost_data,
         ..VolumeStatus::default()
     })
+}
+
+/// All file systems and buckets that serve.
+pub async fn stores_and_buckets(client: &ControlClient) -> Result<Vec<String>, TransferError> {
+    let serves = |store: &ObjectStoreStatus| store.entry.as_ref().is_some_and(|entry| !entry.is_standby);
+    let (files, buckets) = (client.list_file_systems().await?, client.list_buckets().await?);
+    let buckets = buckets.into_iter().filter(|one| one.store.as_ref().is_some_and(serves));
+    let files = files.into_iter().filter(serves).map(|store| format!("{}:", store.name));
+    Ok(files.chain(buckets.filter_map(|one| Some(format!("{}/", one.bucket?.name)))).collect())
 }
 
 fn like_volumes(snapshots: Vec<FileSnapshot>) -> impl Iterator<Item = SnapshotStatus> {

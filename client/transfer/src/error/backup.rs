@@ -41,6 +41,10 @@ pub enum BackupError {
     RepositoryInside { name: String },
     #[error("bucket {name}: clients replace object {key:?} faster than the backup can open it")]
     KeyRestless { name: String, key: String },
+    #[error("libvirt pool {pool}: it does not exist; xsan-cli libvirt list-pools shows the pools")]
+    PoolMissing { pool: String },
+    #[error("backup: it selects no volume, file system or bucket")]
+    NothingSelected,
     #[error("policy {policy}: it does not exist")]
     PolicyMissing { policy: String },
     #[error("policy {policy}: {} had it, and this cluster lacks it", describe(volume))]
@@ -57,9 +61,11 @@ impl BackupError {
             | Self::RepositoryInside { .. } => Code::InvalidArgument,
             Self::KeyRestless { .. } => Code::Busy,
             Self::KeysWritten { .. } => Code::ConditionFailed,
-            Self::SnapshotDeleted { .. } | Self::PolicyMissing { .. } | Self::SavedPolicyMissing { .. } => {
-                Code::NotFound
-            }
+            Self::PoolMissing { .. }
+            | Self::NothingSelected
+            | Self::SnapshotDeleted { .. }
+            | Self::PolicyMissing { .. }
+            | Self::SavedPolicyMissing { .. } => Code::NotFound,
             Self::LostData { .. } => Code::ContentDiffers,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::FileSystemExists { .. } | Self::BucketExists { .. } => Code::AlreadyExists,
@@ -70,6 +76,8 @@ impl BackupError {
     pub(crate) fn object(&self) -> String {
         match self {
             Self::PlaceInvalid => "--repository".to_owned(),
+            Self::PoolMissing { pool } => format!("libvirt pool {pool}"),
+            Self::NothingSelected => "backup".to_owned(),
             Self::SnapshotDeleted { snapshot } => format!("snapshot {snapshot}"),
             Self::LostData { volume, .. } | Self::OnlyForBuckets { volume } => describe(volume),
             Self::VolumeExists { volume } => format!("volume {volume}"),

@@ -3,9 +3,6 @@
 //! The export of a volume reads them from snapshots of the same moment as its own.
 //! The export of a snapshot is refused, because their content of that moment is unknown.
 
-use std::fs;
-use std::path::Path;
-
 use xsan_client::{ClientError, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 
@@ -14,6 +11,7 @@ use super::qemu::{Image, Info};
 use super::server::Server;
 use crate::error::image::ImageError;
 use crate::error::{About, TransferError};
+use crate::overlay::pool_file;
 
 /// `path`: the other file that the header of the snapshot `name` names.
 pub async fn check(client: &ControlClient, name: &str, path: &str) -> Result<(), TransferError> {
@@ -64,42 +62,11 @@ pub async fn chain(
 
 /// Returns the volume that the header of the volume `above` names as `path`, if that is a file of a pool.
 async fn volume_at(client: &ControlClient, above: &str, path: &str) -> Result<Option<String>, TransferError> {
-    let Some(file) = pool_file(above, path).filter(|_| !is_ordinary_file(Path::new(path))) else {
+    let Some(file) = pool_file(above, path) else {
         return Ok(None);
     };
     match client.get_volume(&file).await {
         Err(ClientError::Refused(refusal)) if refusal.code() == Some(Code::VolumeNotFound) => Ok(None),
         found => found.about("volume", &file).map(|_| Some(file)),
-    }
-}
-
-/// Whether a file of this host lies outside of FUSE. Its directory may still have the name of a pool.
-fn is_ordinary_file(path: &Path) -> bool {
-    let Some(path) = path.canonicalize().ok().filter(|_| path.is_absolute()) else { return false };
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    !mounts.lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
-        [_, directory, kind, ..] => {
-            kind.starts_with("fuse") && path.starts_with(directory.replace("\\040", " "))
-        }
-        _ => false,
-    })
-}
-
-/// The name that the backing file of the volume `above` has, if it is in a pool.
-fn pool_file(above: &str, path: &str) -> Option<String> {
-    let path = Path::new(above).parent()?.join(path);
-    Some(format!("{}/{}", path.parent()?.file_name()?.to_str()?, path.file_name()?.to_str()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn absolute_and_relative_paths_name_files_of_pools() {
-        for path in ["/run/xsan/pools/p/base", "base", "./base", "../p/base"] {
-            assert_eq!(pool_file("p/top@s", path).as_deref(), Some("p/base"), "{path}");
-        }
-        assert_eq!(pool_file("p/top@s", "/base"), None);
     }
 }

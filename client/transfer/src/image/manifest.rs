@@ -121,7 +121,7 @@ mod tests {
             format!("\u{feff}SHA1 (./disk (1).vmdk) = {} \r\n", SUM.to_uppercase()).into_bytes(),
             format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
             plain.into_bytes(),
-            format!("SHA1(/home/me/disk (1).vmdk)= {SUM}").into_bytes(),
+            format!("SHA1(/exports/disk (1).vmdk)= {SUM}").into_bytes(),
             format!("{SUM} *disk (1).vmdk").into_bytes(),
         ] {
             let passes = |content: &[u8; 3]| {

@@ -106,6 +106,7 @@ pub async fn promote(
     } else {
         hand_over(context, &mut link, &state, mirror, &heard?).await?;
     }
+    reply.warnings = state.failover_warnings(mirror);
     let state = if context.handle.is_trial() { state } else { context.handle.state() };
     Ok(PromoteMirrorReply { mirror: Some(status_of(&state, &request.name)?), ..reply })
 }
@@ -126,6 +127,9 @@ async fn hand_over(
         }
         (MirrorRole::Demoted, MirrorRole::Standby) | (MirrorRole::Standby, MirrorRole::Demoted) => {
             String::new()
+        }
+        (MirrorRole::Standby, MirrorRole::Primary) if state.failover_problem(mirror).is_some() => {
+            state.failover_problem(mirror).unwrap_or_default()
         }
         (MirrorRole::Standby, MirrorRole::Primary) if state.common_point(mirror).is_none() => {
             format!(
@@ -187,7 +191,7 @@ async fn force(
     Ok(PromoteMirrorReply {
         point: chosen.map(|chosen| point(state, chosen, unix_ms())),
         peer_problem: stopped.err().map(|error| error.to_string()).unwrap_or_default(),
-        mirror: None,
+        ..PromoteMirrorReply::default()
     })
 }
 

@@ -31,6 +31,15 @@ pub async fn expand(
     mut selection: MirrorSelection,
 ) -> Result<(Add, Vec<String>), ApiError> {
     let (mut add, mut left_out) = (Add::default(), Vec::new());
+    // The parent of a pool stands for its files.
+    let state = context.handle.state();
+    let pool_of = |name: &str| {
+        Some(state.map().volume_named(name)?.libvirt_pool.clone()).filter(|pool| !pool.is_empty())
+    };
+    selection.pools.extend(selection.volumes.iter().filter_map(|name| pool_of(name)));
+    let is_empty =
+        |name: &str| state.map().volume_named(name).is_some_and(|parent| state.is_unopened(parent.id));
+    selection.volumes.retain(|name| pool_of(name).is_none() || !is_empty(name));
     for name in std::mem::take(&mut selection.guests) {
         let guest = find_guest(&name, true).await?;
         let xml: String = libvirt::definition(&guest.uuid).await.map_err(failed(&name))?;

@@ -50,6 +50,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         service_waits: context.meta.waits(),
         state_saved: context.last_backup.get(),
         disks: context.smart.reports(),
+        log_wait_ms: context.handle.log_wait().as_millis() as u64,
         has_asked_peers: context.asked_peers.has_ended(),
         awaits_all_nodes: context.handle.awaits_all_nodes(),
         directories: context.directories.space(),

@@ -16,6 +16,7 @@ use xsan_protocol::proto::{self, Stage, StoreKind, TaskKind, TaskState};
 
 use super::forecast::misplaced;
 use super::losses::Losses;
+use super::margin::Margin;
 use super::survey::Survey;
 use super::{clocks, levels, links, room, tasks};
 
@@ -31,6 +32,10 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const UP: &str = "up";
 const DOWN: &str = "down";
 const RESEED_REMEDY: &str = "run xsan-node --restore there, with the same file; if a node cannot return, continue without it with xsan-node --recover";
+const STANDBY_REMEDY: &str = "wait for the mirror's next point, which has all data; the earlier points keep the damage until they expire, or until xsan-cli mirror forget";
+const DOMAIN_REMEDY: &str = "give a node of another failure domain a vote, with xsan-cli node vote NODE prefer; start it first if it is down";
+const STUCK_REMEDY: &str =
+    "repair or thaw the file system of its data directory; until then, its vote does not count";
 const SMALL_REMEDY: &str = "add nodes until there are three, of which the third needs no disks; a cluster for trials can stay as it is";
 const ELECTION_REMEDY: &str = "wait for the election; if the finding stays, check the network between the voters, and start the nodes that are down";
 
@@ -143,11 +148,15 @@ fn name(status: &proto::NodeStatus) -> String {
 
 fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mut Findings) {
     let cluster = || format!("cluster {}", status.cluster_id);
-    let voters = status.nodes.iter().filter(|node| node.node.as_ref().is_some_and(|node| node.voter));
-    let voters: Vec<_> = voters.collect();
-    let alive = voters.iter().filter(|node| node.state != DOWN).count();
-    let quorum = voters.len() / 2 + 1;
+    let margin = Margin::of(survey);
+    let (voters, alive, quorum) = (&margin.voters, margin.votes_without(|_| false), margin.quorum());
     let message = || format!("{alive} of {} voters are up, {quorum} are needed", voters.len());
+    for (node, ms) in
+        survey.state.map().nodes.values().filter_map(|node| Some((node, margin.stuck_ms(node)?)))
+    {
+        let message = format!("a write to Raft's log has not ended after {} s", ms / 1000);
+        found.add_with_remedy(Check::DataDirSlow, format!("node {}", node.name), message, STUCK_REMEDY);
+    }
     if survey.health.is_empty() {
         let down = Vec::from_iter(status.nodes.iter().filter(|node| node.state == DOWN).map(name)).join(", ");
         if !down.is_empty() && survey.answers.values().any(|answer| answer.status.awaits_all_nodes) {
@@ -163,6 +172,9 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
         found.add_with_remedy(Check::NoQuorumMargin, cluster(), message(), SMALL_REMEDY);
     } else if alive <= quorum {
         found.add(Check::NoQuorumMargin, cluster(), message());
+    } else if let Some(domain) = margin.needed_domain() {
+        let message = format!("the voters have no majority without failure domain {domain}");
+        found.add_with_remedy(Check::NoQuorumMargin, cluster(), message, DOMAIN_REMEDY);
     }
     let lowered = survey.state.map().pools.values().filter(|pool| pool.usual_min_replicas.is_some());
     if let groups @ 1.. = lowered.map(|pool| u32::from(pool.group_count)).sum::<u32>() {
@@ -350,7 +362,9 @@ fn check_losses(survey: &Survey, found: &mut Findings) {
         } else {
             ""
         };
-        found.add(check, describe_volume(&volume.name), format!("{what}; {next}{scrub}"));
+        let is_standby = survey.state.is_repaired_by_peer(volume.id);
+        let remedy = if is_standby && loss.lost_groups.is_empty() { STANDBY_REMEDY } else { check.remedy() };
+        found.add_with_remedy(check, describe_volume(&volume.name), format!("{what}; {next}{scrub}"), remedy);
     }
 }
 

@@ -50,7 +50,7 @@ impl<'a> Losses<'a> {
         let (damage, listed) = Default::default();
         let mut all = Self { survey, damage, listed, has_lost_groups };
         // Blocks that have moved already have the new lineage.
-        let own = |lineage: Lineage| map.moves.to(lineage).map_or(lineage, |(from, _)| from);
+        let own = |lineage: Lineage| map.copied_from(lineage).unwrap_or(lineage);
         for (_, group) in survey.state.groups() {
             let mut list = survey.state.damage(group.id).to_vec();
             let primary = group.primary.and_then(|node| survey.answers.get(&node)?.status.data.as_ref());

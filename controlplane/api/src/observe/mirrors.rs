@@ -36,11 +36,11 @@ fn newest<'a>(state: &'a ClusterState, mirror: &'a Mirror) -> Option<&'a MirrorP
     }
 }
 
-fn problem(mirror: &Mirror) -> String {
+fn problem(state: &ClusterState, mirror: &Mirror) -> String {
     let of_peer = mirror.seen.as_ref().map(|seen| &seen.problem).filter(|problem| !problem.is_empty());
     let of_peer = of_peer.map(|problem| format!("at {}: {problem}", mirror.peer));
     let own = [&mirror.link_problem, mirror.own_problem()].into_iter().find(|problem| !problem.is_empty());
-    own.map(str::to_owned).or(of_peer).unwrap_or_default()
+    own.map(str::to_owned).or_else(|| state.standby_problem(mirror)).or(of_peer).unwrap_or_default()
 }
 
 pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStatus {
@@ -62,6 +62,12 @@ pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStat
         name: state.member_name(member).to_owned(),
         kind: member.kind,
         has_left: member.has_left,
+        backing_path: member
+            .backing
+            .iter()
+            .filter(|_| mirror.role() == MirrorRole::Standby)
+            .map(|one| one.path.as_str())
+            .collect(),
     };
     MirrorStatus {
         name: mirror.name.clone(),
@@ -80,7 +86,7 @@ pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStat
         age_ms,
         is_late: age_ms > mirror.settings().late_after_ms,
         percent: mirror.transfer.as_ref().map(|transfer| transfer.percent()).or(at_peer),
-        problem: problem(mirror),
+        problem: problem(state, mirror),
         is_due: mirror.is_due || mirror.taking.is_some(),
         wants_promotion: mirror.wants_promotion,
         rehearsal: rehearsal.volumes.iter().rev().filter_map(describe).collect(),
@@ -108,6 +114,8 @@ fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check,
     let left = status.members.iter().filter(|member| member.has_left && is_standby);
     let left = Vec::from_iter(left.map(|member| member.name.as_str()));
     let is_damaged = is_standby && mirror.history().next_back().is_some_and(|point| !state.is_intact(point));
+    let is_explained = is_damaged && state.standby_problem(mirror).as_ref() == Some(&status.problem);
+    let (gaps, outsiders) = (state.mirror_gaps(mirror), state.mirror_outsiders(mirror));
     let late = match &status.newest {
         Some(point) => format!("its newest complete point, {}, is {} old", point.name, age(status.age_ms)),
         None => format!("it has no complete point after {}", age(status.age_ms)),
@@ -131,7 +139,7 @@ fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check,
             no_primary,
         ),
         (status.is_late && role != MirrorRole::Diverged, Check::MirrorLate, late),
-        (!status.problem.is_empty(), Check::MirrorFailing, status.problem.clone()),
+        (!status.problem.is_empty() && !is_explained, Check::MirrorFailing, status.problem.clone()),
         (
             status.problem.is_empty()
                 && role == MirrorRole::Primary
@@ -140,6 +148,12 @@ fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check,
             format!("{peer} has diverged, and gets no points until xsan-cli mirror rejoin is run there"),
         ),
         (is_damaged, Check::MirrorDamaged, "its newest point cannot be promoted".to_owned()),
+        (!gaps.is_empty(), Check::CopyIncomplete, gaps[..gaps.len().min(3)].join(". ")),
+        (
+            !outsiders.is_empty(),
+            Check::MirrorOutsiders,
+            format!("it lacks {}", outsiders[..outsiders.len().min(10)].join(", ")),
+        ),
         (mirror.is_paused(), Check::MirrorPaused, format!("{pauser} has paused it")),
         (
             !left.is_empty(),
@@ -167,6 +181,13 @@ pub(super) fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
                 point => format!("its last good backup, {point}, is {age} old"),
             };
             found.push((Check::BackupLate, object.clone(), message));
+        }
+        if let names @ [_, ..] = &Vec::from_iter(state.unsaved_namesakes(schedule).take(10))[..] {
+            let message = format!(
+                "it does not save {}; its member of that name was renamed or deleted",
+                names.join(", ")
+            );
+            found.push((Check::CopyIncomplete, object.clone(), message));
         }
         if !schedule.problem.is_empty() {
             found.push((Check::BackupFailed, object, schedule.problem.clone()));

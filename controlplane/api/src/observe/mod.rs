@@ -20,6 +20,7 @@ pub mod levels;
 mod links;
 pub mod logs;
 pub mod losses;
+mod margin;
 pub mod mirrors;
 pub mod missing;
 pub mod moves;

@@ -117,6 +117,8 @@ impl Count {
         }
         let mut parts =
             Vec::from_iter(lineages.iter().map(|(lineage, own)| self.of_lineage(state, *lineage, own)));
+        // The buckets count the objects in a database.
+        parts.push(Some(state.object_stores_under(prefix).count() as u64 * NEW_STORE_BYTES));
         // The standby of a mirror has no service that could count.
         let buckets = catalog.buckets_with_prefix(prefix).iter();
         let served =
@@ -142,8 +144,19 @@ impl Count {
             .sum()
     }
 
-    /// In a lineage with volumes of others, the layers count that the own volumes and snapshots build on.
+    /// The points of a mirror belong to the operator. Beside them, no more counts than the tenant can read.
     fn of_lineage(&self, state: &ClusterState, lineage: Lineage, own: &[&Volume]) -> Option<u64> {
+        let all = self.of_layers(state, lineage, own)?;
+        let is_point = |one: &Volume| one.snapshot_of.is_some() && state.mirror_of(one.id).is_some();
+        if !own.iter().any(|one| is_point(one)) {
+            return Some(all);
+        }
+        let read = own.iter().filter(|one| !is_point(one)).map(|one| self.usage.used_bytes(one));
+        Some(read.sum::<Option<u64>>().map_or(all, |read| read.min(all)))
+    }
+
+    /// In a lineage with volumes of others, the layers count that the own volumes and snapshots build on.
+    fn of_layers(&self, state: &ClusterState, lineage: Lineage, own: &[&Volume]) -> Option<u64> {
         let moved = state.map().moves.get(&lineage).and_then(|one| self.usage.stored_bytes(one.to));
         let stored = self.usage.stored_bytes(lineage)? + moved.unwrap_or(0);
         if own.len() == state.map().volumes.of_lineage(lineage).count() {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_control_core::state::command::milliseconds;
+use xsan_control_core::state::uses::Intent;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_core::timing::LEASE;
 use xsan_protocol::feature::FeatureLevel;
@@ -187,7 +188,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         }
         if is_damaged(known) || !losses.of(known).is_empty() {
             of_pool.max(VolumeState::Damaged)
-        } else if survey.state.check_not_standby(known).is_err() {
+        } else if survey.state.admit(known, Intent::Open).is_err() {
             of_pool.max(VolumeState::Standby)
         } else {
             of_pool
@@ -229,6 +230,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         footprint: None,
         accepted_losses: state.accepted_losses(volume.id),
         nvme_hosts: state.exported_to(volume),
+        uses: Vec::new(),
         was_recovered: state.is_recovered(),
     }
 }

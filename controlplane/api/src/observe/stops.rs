@@ -15,6 +15,7 @@ use xsan_protocol::proto;
 
 use super::keepers::Keepers;
 use super::links;
+use super::margin::Margin;
 use super::plans::{Planned, cold_in_doubt, count, plan, shortened, volumes_of};
 use super::survey::{Survey, is_at_risk};
 
@@ -127,13 +128,14 @@ pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenance
 ///
 /// `may_hand_over`: nodes without a vote count in place of these.
 pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
-    let nodes = || survey.state.map().nodes.values();
+    let (margin, nodes) = (Margin::of(survey), survey.state.map().nodes.values());
     let rests = |other: &Node| other.id == node.id || survey.state.is_in_maintenance(other.id);
-    let works = |other: &Node| !rests(other) && survey.answers.contains_key(&other.id);
-    let count = |is_counted: &dyn Fn(&Node) -> bool| nodes().filter(|other| is_counted(other)).count();
-    let spare = count(&|other| !other.voter && works(other) && !survey.state.avoids(other.id));
-    let handed = if may_hand_over { spare.min(count(&|other| other.voter && rests(other))) } else { 0 };
-    !node.voter || 2 * (count(&|other| other.voter && works(other)) + handed) > count(&|other| other.voter)
+    let is_spare = |other: &&Node| {
+        !other.voter && !rests(other) && margin.works(other) && !survey.state.avoids(other.id)
+    };
+    let resting = margin.voters.iter().filter(|other| rests(other)).count();
+    let handed = if may_hand_over { nodes.filter(is_spare).count().min(resting) } else { 0 };
+    !node.voter || margin.votes_without(rests) + handed >= margin.quorum()
 }
 
 /// The refusal of a maintenance that would end the majority of the voters.

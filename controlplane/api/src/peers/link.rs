@@ -68,7 +68,10 @@ fn silent(site: &Site, reason: &str) -> ApiError {
 /// Passes the peer's refusal on. Its text does not depend on the node, so that a lasting one is recorded once.
 fn failure(site: &Site, status: &Status) -> ApiError {
     let Some(refusal) = xsan_client::Refusal::from_status(status) else {
-        return silent(site, "does not answer");
+        return silent(
+            site,
+            "does not answer; if all its addresses have changed, repeat peer token and peer add",
+        );
     };
     match refusal.code() {
         Some(Code::CredentialsNeeded | Code::Denied) => {

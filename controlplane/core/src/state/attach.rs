@@ -24,6 +24,7 @@ use xsan_formats::map::{Access, Volume};
 
 use super::command::{Attach, CommandError, Detach, EndOpen, Fence, Open, Reply, SetAccess, TakeOver};
 use super::error::StateError;
+use super::uses::{Intent, Use};
 use super::{ClusterState, Touched};
 pub use claims::Claim;
 pub(super) use claims::Claims;
@@ -107,15 +108,9 @@ impl ClusterState {
         self.volumes.entry(volume).or_default().is_reserved = is_reserved;
     }
 
-    /// Refuses to replace the content of an exclusive volume whose owner may come back, as after a restart of its node.
-    pub(super) fn check_not_owned(&self, volume: &Volume) -> Result<(), StateError> {
-        let may_return = self.feature_level() >= FeatureLevel::HOLDS && !volume.owner.is_empty();
-        if may_return { Err(self.owned(volume)) } else { Ok(()) }
-    }
-
     /// The error for an open that was refused, because another owner has the volume.
     pub fn owned(&self, volume: &Volume) -> StateError {
-        if let Err(exported) = self.check_not_exported(volume) {
+        if let Some(exported) = self.refusal(volume, Use::Export, Intent::Open) {
             return exported;
         }
         StateError::VolumeOwned {
@@ -267,7 +262,7 @@ impl ClusterState {
         let (id, owner) = (VolumeId(command.volume), command.owner.as_str());
         check_owner(owner)?;
         let known = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        self.check_no_task(known)?;
+        self.admit(known, Intent::Use)?;
         let is_exclusive = known.access == Access::Exclusive;
         if !is_exclusive && !owner.is_empty() {
             return Err(StateError::NotExclusive { name: known.name.clone() });
@@ -330,17 +325,8 @@ impl ClusterState {
         let id = VolumeId(command.volume);
         let access = Access::from_message(command.access).ok_or(CommandError::Field { field: "access" })?;
         let volume = self.changeable(id)?;
-        self.check_no_running_task(volume)?;
-        if access == Access::Exclusive && volume.access != access {
-            self.check_not_exported(volume)?;
-        }
-        if access == Access::Exclusive && volume.access != access && !volume.attached_nodes.is_empty() {
-            let nodes = self.attached(volume);
-            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
-        }
-        if access == Access::Exclusive && volume.access != access {
-            self.check_no_absent_client(volume)?;
-        }
+        let becomes_exclusive = access == Access::Exclusive && volume.access != access;
+        self.admit(volume, if becomes_exclusive { Intent::MakeExclusive } else { Intent::Share })?;
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.access != access {
             (volume.access, volume.owner) = (access, String::new());

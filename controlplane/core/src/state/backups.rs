@@ -2,12 +2,17 @@
 //!
 //! A worker that has lost its appointment may still run beside its successor. A repository allows that, as it allows
 //! two commands at once.
+//!
+//! Invariant, from feature level `WHOLE_COPIES` on: a named source is replaced only by a command for its schedule.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::limits::BACKUP_SCHEDULES_MAX;
 use xsan_formats::proto::backup_command::Step;
-use xsan_formats::proto::{BackupCommand, BackupPlan, BackupResult, BackupSchedule, Worker};
+use xsan_formats::proto::{BackupCommand, BackupPlan, BackupResult, BackupSchedule, FormerSource, Worker};
 
-use super::command::{CommandError, Reply};
+use super::command::{Command, CommandError, Reply};
 use super::error::StateError;
 use super::mirrors::bounded;
 use super::{ClusterState, Touched, check_name};
@@ -16,6 +21,7 @@ const WHAT: &str = "backup schedule";
 const EVERY_MS_MIN: u64 = 1000;
 const EVERY_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 const PLAN_BYTES_MAX: usize = 64 << 10;
+const FORMER_MAX: usize = 64;
 /// A backup that has failed is repeated after this time, unless its next period begins earlier.
 const RETRY_MS: u64 = 10 * 60_000;
 /// Each further failure doubles that time.
@@ -42,6 +48,19 @@ fn end(schedule: &mut BackupSchedule, result: &BackupResult) {
     }
 }
 
+fn follow(schedule: &mut BackupSchedule, changes: Vec<FormerSource>) {
+    let (volumes, mut seen) = (&mut schedule.plan.get_or_insert_default().volumes, BTreeSet::new());
+    for name in &mut *volumes {
+        if let Some(change) = changes.iter().find(|change| change.name == *name) {
+            name.clone_from(&change.new_name);
+        }
+    }
+    volumes.retain(|name| !name.is_empty() && seen.insert(name.clone()));
+    schedule.former.retain(|old| changes.iter().all(|change| change.name != old.name));
+    schedule.former.extend(changes);
+    schedule.former.drain(..schedule.former.len().saturating_sub(FORMER_MAX));
+}
+
 impl ClusterState {
     pub fn backup_schedule(&self, name: &str) -> Result<&BackupSchedule, StateError> {
         let found = self.catalog.backups.iter().find(|schedule| schedule.name() == name);
@@ -61,12 +80,85 @@ impl ClusterState {
         is_due(schedule, plan, unix_ms).then_some(*allowed[index])
     }
 
+    /// Whether a volume, `FILE_SYSTEM:` or `BUCKET/` exists.
+    pub fn has_source(&self, source: &str) -> bool {
+        self.map.volume_named(source).is_some()
+            || source.strip_suffix(':').is_some_and(|name| self.catalog.file_system(name).is_some())
+            || source.strip_suffix('/').is_some_and(|name| self.catalog.bucket(name).is_some())
+    }
+
+    /// Lets the schedules follow the sources that a command has renamed, and drops those that it has deleted.
+    pub(super) fn follow_sources(&mut self, before: &Self, command: &Command, touched: &mut Touched) {
+        if self.feature_level() < FeatureLevel::WHOLE_COPIES || self.catalog.backups.is_empty() {
+            return;
+        }
+        // A mirror keeps a deleted file under another name.
+        let deletes = matches!(command, Command::DeleteVolume(_));
+        // An empty name stands for a deletion.
+        let renamed = BTreeMap::from_iter(touched.volumes.iter().filter_map(|id| {
+            let (old, new) = (before.map.volumes.get(id)?, self.map.volumes.get(id));
+            match new.filter(|new| new.name == old.name || !deletes) {
+                Some(new) => (new.name != old.name).then(|| (old.name.as_str(), new.name.clone())),
+                None => {
+                    self.map.volume_named(&old.name).is_none().then(|| (old.name.as_str(), String::new()))
+                }
+            }
+        }));
+        if renamed.is_empty() && !touched.catalog {
+            return;
+        }
+        for index in 0..self.catalog.backups.len() {
+            let (version, mut changes) = (self.next_version().0, Vec::new());
+            for name in self.catalog.backups[index].plan.iter().flat_map(|plan| &plan.volumes) {
+                let is_deleted =
+                    || name.ends_with([':', '/']) && !self.has_source(name) && before.has_source(name);
+                let new_name = renamed.get(name.as_str()).cloned().or_else(|| is_deleted().then(String::new));
+                changes.extend(new_name.map(|new_name| FormerSource {
+                    name: name.clone(),
+                    new_name,
+                    version,
+                }));
+            }
+            if let Some(plan) = self.catalog.backups[index].plan.as_ref().filter(|plan| plan.has_patterns()) {
+                let has_left = |(old, new): &(&&str, &String)| {
+                    let is_named = plan.volumes.iter().any(|name| name == **old);
+                    !new.is_empty()
+                        && !old.contains('@')
+                        && plan.covers(old)
+                        && !is_named
+                        && !plan.covers(new)
+                };
+                changes.extend(renamed.iter().filter(has_left).map(|(old, new)| FormerSource {
+                    name: (*old).to_owned(),
+                    new_name: new.clone(),
+                    version,
+                }));
+            }
+            if !changes.is_empty() {
+                follow(&mut self.change_catalog(touched).backups[index], changes);
+            }
+        }
+    }
+
+    /// The sources that have taken a former name of a schedule's member. It does not save them.
+    pub fn unsaved_namesakes<'a>(&'a self, schedule: &'a BackupSchedule) -> impl Iterator<Item = &'a str> {
+        let is_saved = |name| schedule.plan.as_ref().is_some_and(|plan| plan.covers(name));
+        schedule
+            .former
+            .iter()
+            .map(|one| one.name.as_str())
+            .filter(move |name| self.has_source(name) && !is_saved(name))
+    }
+
     fn check_plan(&self, plan: &BackupPlan) -> Result<(), StateError> {
         check_name(WHAT, &plan.name)?;
         let is_bucket = plan.repository.contains("://");
         let problem = match () {
             () if prost::Message::encoded_len(plan) > PLAN_BYTES_MAX => "its options are too long",
-            () if plan.volumes.is_empty() => "it names nothing to save",
+            () if plan.volumes.is_empty() && !plan.has_patterns() => "it names nothing to save",
+            () if plan.prefixes.iter().any(String::is_empty) => {
+                "a prefix is empty; give --all to save everything"
+            }
             () if !(EVERY_MS_MIN..=EVERY_MS_MAX).contains(&plan.every_ms) => {
                 "--every must be between 1s and 366d"
             }
@@ -109,7 +201,10 @@ impl ClusterState {
                     .filter(|plan| plan.name == command.name)
                     .ok_or(CommandError::Field { field: "plan" })?;
                 self.check_plan(&plan)?;
-                if new.plan.as_ref() == Some(&plan) {
+                if set.replaces {
+                    new.former.clear();
+                }
+                if new.plan.as_ref() == Some(&plan) && old.as_ref() == Ok(&new) {
                     return Ok(Reply::Done);
                 } else if old.is_ok() && !set.replaces {
                     return Err(StateError::CatalogExists { what: WHAT, name: plan.name });
@@ -163,7 +258,6 @@ mod tests {
 
     use super::*;
     use crate::sample;
-    use crate::state::command::Command;
 
     const HOUR_MS: u64 = 3_600_000;
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::limits::{ACCESS_KEYS_MAX, BUCKET_NAME_BYTES, BUCKETS_MAX, KEY_PATTERNS_MAX, WEBHOOKS_MAX};
 use xsan_formats::map::Volume;
@@ -20,6 +21,7 @@ use super::command::{AddBucket, Appoint, BlockPublicAccess, CommandError, Remove
 use super::error::StateError;
 use super::policy::DEFAULT;
 use super::stores::NewStore;
+use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
 
 impl ClusterState {
@@ -101,7 +103,11 @@ impl ClusterState {
         let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
         let name = if new.store.is_empty() { policy } else { &new.store };
         self.policies.get(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
-        let Some(store) = self.catalog.store_named(StoreKind::Objects, name) else {
+        let named = self.catalog.store_named(StoreKind::Objects, name);
+        let Some(store) = self.mirrored_store_for(new, name).or(named) else {
+            if self.feature_level() >= FeatureLevel::WHOLE_COPIES {
+                self.check_count_is_current(add.stores_max)?;
+            }
             let &AddBucket { created_unix_ms, request, default_replica_count, .. } = add;
             let kind = StoreKind::Objects;
             let new = NewStore { kind, name, policy, created_unix_ms, request, default_replica_count };
@@ -110,7 +116,7 @@ impl ClusterState {
         if store.has_lost_data {
             return Err(StateError::StoreDataLost { store: store.describe() });
         }
-        self.check_not_standby(&self.map.volumes[&VolumeId(store.data_volume)])?;
+        self.admit_store(store, Intent::Open)?;
         let present = self.object_store_status(store).policy;
         if !new.policy.is_empty() && present != policy {
             let problem = format!("it has policy {present}; for {policy}, name another store with --store");

@@ -16,7 +16,6 @@ mod table;
 
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
-use xsan_formats::map::Volume;
 use xsan_formats::proto::VolumeClient;
 
 use super::attach::check_owner;
@@ -36,16 +35,6 @@ impl ClusterState {
         match client.pid {
             0 => format!("client {} at {node}", client.owner),
             pid => format!("process {pid} on the host of {node}"),
-        }
-    }
-
-    /// Refuses a change that an absent client would not notice.
-    pub(super) fn check_no_absent_client(&self, volume: &Volume) -> Result<(), StateError> {
-        let clients = Vec::from_iter(self.clients.absent(volume).map(|client| self.describe_client(client)));
-        if clients.is_empty() {
-            Ok(())
-        } else {
-            Err(StateError::ClientsAbsent { name: volume.name.clone(), clients })
         }
     }
 

@@ -14,6 +14,7 @@ use xsan_formats::proto::{ObjectStore, ResignRequest, StoreKind};
 use super::command::{CloneSnapshot, KnownFileSnapshot, NewFileSnapshot, NewSnapshots, Reply};
 use super::error::StateError;
 use super::snapshots::is_snapshot_name;
+use super::uses::Intent;
 use super::{ClusterState, Touched};
 
 /// Marks the snapshots of a schedule. Release 0.3.0 let users take snapshots of file systems with the same names.
@@ -83,22 +84,12 @@ impl ClusterState {
         self.file_snapshots(self.catalog.store(known.store)?).find(|snapshot| snapshot.known() == *known)
     }
 
-    /// Refuses a change of a file system that is frozen for a snapshot, or is a standby.
-    fn check_not_frozen(&self, store: &ObjectStore) -> Result<(), StateError> {
-        self.check_not_standby(&self.map.volumes[&VolumeId(store.data_volume)])?;
-        match self.map.volumes[&VolumeId(store.data_volume)].frozen {
-            Some(_) => Err(StateError::FileSystemFrozen { name: store.name.clone() }),
-            None => Ok(()),
-        }
-    }
-
     /// Returns the snapshots that are deleted with a file system: those of its schedule.
     pub(super) fn check_no_file_snapshots(
         &self,
         store: &ObjectStore,
     ) -> Result<Vec<KnownFileSnapshot>, StateError> {
-        self.check_not_frozen(store)?;
-        self.check_not_mirrored(VolumeId(store.data_volume), store.describe())?;
+        self.admit_store(store, Intent::DeleteStore)?;
         let (going, left): (Vec<_>, Vec<_>) =
             self.file_snapshots(store).partition(|one| self.is_scheduled(one.data));
         let Some(first) = left.first() else { return Ok(going.iter().map(FileSnapshot::known).collect()) };
@@ -125,7 +116,7 @@ impl ClusterState {
             return Ok(Reply::Done);
         }
         let (own, store) = (own_name(name)?, self.file_system_for(name)?);
-        self.check_not_frozen(store)?;
+        self.admit_store(store, Intent::Snapshot)?;
         if self.file_snapshot(name).is_ok() {
             return Err(StateError::SnapshotExists { name: name.clone() });
         }
@@ -190,7 +181,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let Some(snapshot) = self.known_file_snapshot(known) else { return Ok(Reply::Done) };
-        self.check_not_mirrored(snapshot.data.id, format!("snapshot {}", snapshot.name))?;
+        self.admit(snapshot.data, Intent::DeleteStore)?;
         let is_open = |store: &ObjectStore| store.kind() == StoreKind::Files && store.name == snapshot.name;
         let (open, snapshots) = (self.catalog.stores.iter().position(is_open), snapshot.volumes());
         open.into_iter().for_each(|index| self.remove_store(index, touched));
@@ -204,7 +195,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let Some(snapshot) = self.known_file_snapshot(known) else { return Ok(Reply::Done) };
-        self.check_not_frozen(snapshot.store)?;
+        self.admit_store(snapshot.store, Intent::RollBackStore)?;
         let (old, snapshots) = (snapshot.store.clone(), snapshot.volumes());
         let (id, appointment) = (self.new_store_id(touched), self.next_version().0);
         let new = ObjectStore { id, appointment, node: 0, run: 0, ..old };

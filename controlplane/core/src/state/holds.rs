@@ -16,6 +16,7 @@ use xsan_formats::proto::{self, Hold, HoldMode};
 
 use super::command::{ClaimHolds, EndHold, Reply, TakeHold};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched};
 pub use table::Holds;
 
@@ -39,13 +40,6 @@ impl ClusterState {
         StateError::VolumeHeld { name: volume.name.clone(), guests: holds.into_iter().map(place).collect() }
     }
 
-    /// Refuses a change that no guest or NVMe host would survive. `except`: the run that asks for it, or 0.
-    pub fn check_not_held(&self, volume: &Volume, except: u64) -> Result<(), StateError> {
-        self.check_not_exported(volume)?;
-        let others: Vec<&Hold> = self.holds.valid(volume.id).filter(|hold| hold.run != except).collect();
-        if others.is_empty() { Ok(()) } else { Err(self.held(volume, others)) }
-    }
-
     /// Takes a hold, or changes its mode. `joins`: runs of the same guest that migrate to this one.
     pub(super) fn take_hold(
         &mut self,
@@ -55,14 +49,14 @@ impl ClusterState {
         let (id, joins) = (VolumeId(command.volume), &command.joins);
         let wanted = &command.hold.clone().unwrap_or_default();
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        self.check_no_task(volume)?;
+        self.admit(volume, Intent::Use)?;
         let node = NodeId(wanted.node);
         self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
         if self.holds.of_run(id, node, wanted.run).is_some_and(|hold| hold.is_lost) {
             return Err(StateError::HoldLost { name: volume.name.clone(), guest: wanted.guest.clone() });
         }
         if wanted.mode() == HoldMode::Exclusive {
-            self.check_no_writing_host(volume)?;
+            self.admit(volume, Intent::WriteAlone)?;
         }
         let mut conflicting = self.holds.conflicting(volume, wanted);
         conflicting.retain(|hold| hold.uuid != wanted.uuid || !joins.contains(&hold.run));

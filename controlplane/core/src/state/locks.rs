@@ -22,6 +22,7 @@ use xsan_formats::proto::LockAction;
 
 use super::command::{CommandError, EndLockClaim, LockFile, Reply, SetPoolServer};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched};
 pub use ranges::{Holder, Lock};
 pub use table::{LockClaim, Locks};
@@ -54,7 +55,7 @@ impl ClusterState {
         let action = LockAction::try_from(request.action).ok().filter(|_| request.start <= request.end);
         let action = action.ok_or_else(|| StateError::LockInvalid { name: volume.name.clone() })?;
         if matches!(action, LockAction::Shared | LockAction::Exclusive) {
-            self.check_no_writing_host(volume)?;
+            self.admit(volume, Intent::WriteAlone)?;
         }
         let is_exclusive = matches!(action, LockAction::Exclusive | LockAction::TestExclusive);
         let holder = Holder { node, owner: request.owner };

@@ -5,6 +5,7 @@
 //!
 //! - `members` has the volumes, `points` their snapshots, and `transfers` the copy of a point to the standby.
 //! - `roles` has the failovers, and `summary` the facts that the sites exchange.
+//! - `repair` lets a standby recover from lost pages. `gaps` finds what a failover would lack.
 //! - `steps` chooses the next step of a site. The leader and the simulator commit it.
 //!
 //! Invariants
@@ -14,11 +15,13 @@
 //! - Without force, a site is promoted only if the other one can no longer be written.
 //! - No summary deletes a volume with a complete content, or a point that the standby's settings keep.
 
+mod gaps;
 mod incoming;
 mod invariants;
 mod members;
 mod points;
 mod rehearsal;
+mod repair;
 mod roles;
 mod steps;
 mod summary;
@@ -27,11 +30,11 @@ mod transfers;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::{MIRROR_KEEP_MAX, MIRRORS_MAX};
 use xsan_formats::map::Volume;
 use xsan_formats::mirrors::MIRROR_OWNER;
-use xsan_formats::objects::describe_volume;
 use xsan_formats::proto::mirror_command::{Create, Step};
 use xsan_formats::proto::{Mirror, MirrorCommand, MirrorRole, MirrorSettings, MirrorSettingsChange};
 
@@ -145,28 +148,14 @@ impl ClusterState {
         self.mirrors().find(|mirror| mirror.id == id)
     }
 
+    /// Whether the rules of feature level `WHOLE_COPIES` hold.
+    fn keeps_whole(&self) -> bool {
+        self.feature_level() >= FeatureLevel::WHOLE_COPIES
+    }
+
     /// The mirror that has a volume as a member, or a snapshot in a point.
     pub fn mirror_of(&self, id: VolumeId) -> Option<&Mirror> {
         self.mirrors.get(&self.volumes.get(&id)?.mirror).map(|mirror| &**mirror)
-    }
-
-    /// Refuses a use of a volume whose mirror is not the primary. Its snapshots can be used.
-    pub fn check_not_standby(&self, volume: &Volume) -> Result {
-        match self.mirror_of(volume.id).filter(|_| volume.snapshot_of.is_none()) {
-            Some(mirror) if mirror.role() != MirrorRole::Primary => {
-                let object = self
-                    .store_of(volume.id)
-                    .map_or_else(|| describe_volume(&volume.name), |store| store.describe());
-                Err(StateError::Standby { object, mirror: mirror.name.clone(), role: mirror.role().name() })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Refuses the deletion of a member, or of the snapshot of a point.
-    pub(super) fn check_not_mirrored(&self, id: VolumeId, object: String) -> Result {
-        self.mirror_of(id)
-            .map_or(Ok(()), |mirror| Err(StateError::Mirrored { object, mirror: mirror.name.clone() }))
     }
 
     /// Decides about an open by xsan-meta for a mirror. `None`: the owner is another one.
@@ -342,6 +331,7 @@ impl ClusterState {
             return Err(refused(&edit.mirror, problem));
         }
         self.abandon_transfer(edit)?;
+        self.move_leftovers_out(edit);
         for id in Vec::from_iter(edit.mirror.members.iter().map(|member| member.id)) {
             self.release_member(&mut edit.mirror, id, edit.touched);
         }

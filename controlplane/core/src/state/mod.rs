@@ -4,7 +4,7 @@
 //! Deterministic: it knows no clock, no random number and no health of any node.
 //! Two nodes that applied the same log have equal states.
 //!
-//! Each command has its handler in the file of its noun.
+//! Each command has its handler in the file of its noun. `uses` decides whether a volume may be changed.
 //! Parts with rules of their own are types with private fields, such as `Holds`, `Locks`, `Clients` and `Tasks`.
 //!
 //! Invariants, of which `invariants` checks these and many more
@@ -55,6 +55,7 @@ pub mod snapshots;
 mod stores;
 pub mod tasks;
 mod truncation;
+pub mod uses;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -340,6 +341,8 @@ impl ClusterState {
         match result.and_then(|reply| self.check_minimums(&before, &touched).map(|()| reply)) {
             Ok(mut reply) => {
                 self.note_former_keys(&before, &mut touched);
+                self.follow_sources(&before, command, &mut touched);
+                self.distrust_damaged_points(&before, &mut touched);
                 self.publish_paths(&mut touched);
                 self.publish_cold_after(&mut touched);
                 self.publish_ended_compression(&before, &mut touched);

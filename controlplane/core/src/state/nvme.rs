@@ -18,11 +18,12 @@ use xsan_formats::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, NVME_HOSTS_MAX, VOLUME
 use xsan_formats::map::{Access, Volume};
 use xsan_formats::nvme::UUID_BYTES;
 use xsan_formats::objects::is_internal;
-use xsan_formats::proto::{DeleteNvmeHostRequest, HoldMode, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
+use xsan_formats::proto::{DeleteNvmeHostRequest, NvmeExport, NvmeHost, NvmeNamespace, NvmeTable};
 
 use super::attach::is_owned_by_other;
 use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, TakeOver, UnexportVolume};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
 
 const HOST: &str = "NVMe host";
@@ -75,29 +76,11 @@ impl ClusterState {
         self.hosts_of(volume).map(|host| host.name.clone()).collect()
     }
 
-    pub(super) fn check_not_exported(&self, volume: &Volume) -> Result<(), StateError> {
-        match volume.exports() {
-            [] => Ok(()),
-            _ => {
-                Err(StateError::VolumeExported { name: volume.name.clone(), hosts: self.exported_to(volume) })
-            }
-        }
-    }
-
-    /// Refuses a guest or a lock that relies on having no other writer.
-    pub(super) fn check_no_writing_host(&self, volume: &Volume) -> Result<(), StateError> {
-        if volume.exports().iter().all(|export| export.read_only) {
-            Ok(())
-        } else {
-            self.check_not_exported(volume)
-        }
-    }
-
     /// An exclusive volume belongs to its host, also while that is not connected.
     pub(super) fn check_exclusive_export(&self, volume: &Volume, owner: &str) -> Result<(), StateError> {
         let is_taken =
             volume.access == Access::Exclusive && self.hosts_of(volume).any(|host| host.owner() != owner);
-        if is_taken { self.check_not_exported(volume) } else { Ok(()) }
+        if is_taken { Err(self.owned(volume)) } else { Ok(()) }
     }
 
     pub(super) fn add_nvme_host(
@@ -234,18 +217,11 @@ impl ClusterState {
     }
 
     fn check_may_export(&self, volume: &Volume, host: &NvmeHost, read_only: bool) -> Result<(), StateError> {
-        // A host does not see the locks on the file of a pool.
-        let nodes = Vec::from_iter(self.locks.nodes(volume.id).into_iter().map(|node| self.node_name(node)));
-        if !read_only && !nodes.is_empty() {
-            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
-        }
         self.check_may_open(volume, &host.owner())?;
         if is_owned_by_other(volume, &host.owner()) {
             return Err(self.owned(volume));
         }
-        let holds =
-            Vec::from_iter(self.holds.valid(volume.id).filter(|hold| hold.mode() == HoldMode::Exclusive));
-        if read_only || holds.is_empty() { Ok(()) } else { Err(self.held(volume, holds)) }
+        if read_only { Ok(()) } else { self.admit(volume, Intent::ExportWritable) }
     }
 
     fn check_room_for_export(&self, volume: &Volume, host: &NvmeHost) -> Result<(), StateError> {

@@ -183,7 +183,7 @@ impl ClusterState {
 
     /// Gives a volume all values of a policy. If that needs other devices, its data begins to move there.
     ///
-    /// `related`: also gives the policy to all volumes that share the data.
+    /// `related`: also gives the policy to all volumes that share the data. The parent of a pool takes its files along.
     pub(super) fn set_policy(
         &mut self,
         command: &SetPolicy,
@@ -193,18 +193,24 @@ impl ClusterState {
         let policy =
             self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })?;
         self.check_is_volume(id)?;
-        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        let lineage = volume.lineage;
-        let ids: Vec<VolumeId> = match related {
-            true => self.volumes_of(lineage).map(|volume| volume.id).collect(),
-            false => vec![id],
-        };
-        if let Some(wanted) = self.other_pool(volume, &policy, false) {
-            let wanted = self.with_first_group_count(wanted, volume.size_bytes);
-            self.move_to(&volume.clone(), &wanted, related, touched)?;
-        }
-        for id in ids {
-            self.follow(id, &policy, touched);
+        let named = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        let all = Vec::from_iter(std::iter::once(named).chain(self.files_following(named)).map(|one| one.id));
+        let size_bytes = named.size_bytes;
+        for id in &all {
+            let volume = self.map.volumes[id].clone();
+            let family = Vec::from_iter(self.volumes_of(volume.lineage).map(|one| one.id));
+            if let Some(wanted) = self.other_pool(&volume, &policy, false) {
+                let wanted = self.with_first_group_count(wanted, size_bytes);
+                self.move_to(
+                    &volume,
+                    &wanted,
+                    related || family.iter().all(|one| all.contains(one)),
+                    touched,
+                )?;
+            }
+            for id in if related { family } else { vec![*id] } {
+                self.follow(id, &policy, touched);
+            }
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
     }

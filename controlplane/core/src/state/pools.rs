@@ -7,6 +7,7 @@
 //! - All files of a pool together are at most as large as its parent, unless it is overcommitted. Both are thin.
 //!   Exceptions: the rollback that undoes a failed import, and every rollback before `FeatureLevel::GUARDS`.
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::Volume;
@@ -14,6 +15,7 @@ use xsan_formats::proto::{self, FileOwner, FileResize};
 
 use super::command::{NewVolume, Reply, ServePool};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
 
 /// The pool of a file, by the name of its volume.
@@ -35,6 +37,18 @@ impl ClusterState {
     pub fn pool_files(&self, pool: &str) -> impl Iterator<Item = &Volume> {
         let volumes = self.map.volumes.with_prefix(format!("{pool}/"));
         volumes.filter(|volume| volume.snapshot_of.is_none())
+    }
+
+    /// The files that get each new policy of their parent: those that have its present one, and no values of their own.
+    pub fn files_following<'a>(&'a self, parent: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+        let has_files = !parent.libvirt_pool.is_empty() && self.feature_level() >= FeatureLevel::WHOLE_COPIES;
+        let values = |one: &'a Volume| {
+            (&one.policy, one.durability, self.map.pools[&self.destination(one)].replica_count)
+        };
+        let has_limits = |file: &Volume| self.volumes[&file.id].own_limits != proto::LimitsChange::default();
+        let follows =
+            move |file: &&'a Volume| has_files && values(file) == values(parent) && !has_limits(file);
+        self.pool_files(&parent.libvirt_pool).filter(follows)
     }
 
     /// Checks the name of a new volume, which may be a file of a pool.
@@ -98,7 +112,7 @@ impl ClusterState {
     }
 
     /// The limit of all files of a pool together, if its parent has this size.
-    fn pool_limit(&self, parent: &Volume, size_bytes: u64) -> u64 {
+    pub(super) fn pool_limit(&self, parent: &Volume, size_bytes: u64) -> u64 {
         match self.overcommit_percent(parent.id).unwrap_or(100) {
             0 => u64::MAX,
             percent => u64::try_from(u128::from(size_bytes) * u128::from(percent) / 100).unwrap_or(u64::MAX),
@@ -183,14 +197,6 @@ impl ClusterState {
         Ok(reply)
     }
 
-    /// Checks that a pool has no files. `pool` may be empty: no pool.
-    pub(super) fn check_no_files(&self, pool: &str) -> Result<(), StateError> {
-        match self.pool_files(pool).next().filter(|_| !pool.is_empty()) {
-            Some(file) => Err(StateError::PoolInUse { pool: pool.to_owned(), file: file.name.clone() }),
-            None => Ok(()),
-        }
-    }
-
     /// A file without a policy of its own gets that of its pool, and values that the parent was given by itself.
     pub(super) fn with_policy_of_pool(&self, new: &NewVolume) -> NewVolume {
         let mut new = new.clone();
@@ -225,7 +231,7 @@ impl ClusterState {
                 let parent = other.name.clone();
                 return Err(StateError::PoolExists { pool: pool.to_owned(), parent });
             }
-            self.check_no_files(&volume.libvirt_pool)?;
+            self.admit(volume, Intent::EndPool)?;
             pool.clone_into(&mut self.map.volumes[&id].libvirt_pool);
             if let Some(private) = self.volumes.get_mut(&id) {
                 (private.owner, private.overcommit_percent) = (None, None);

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use xsan_formats::command::body;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::QUOTAS_MAX;
 use xsan_formats::map::Volume;
@@ -14,7 +16,7 @@ use xsan_formats::proto::{
 };
 use xsan_formats::roster::prefixes_overlap;
 
-use super::command::{Command, NewSnapshots, Reply};
+use super::command::{BeyondQuota, Command, CommandError, NewSnapshots, Reply};
 use super::error::StateError;
 use super::file_snapshots::SCHEDULED_CONTENT_ID;
 use super::{ClusterState, Touched, check_name};
@@ -46,6 +48,19 @@ impl ClusterState {
             .filter(move |store| store.kind() == StoreKind::Files && store.name.starts_with(prefix))
     }
 
+    /// Whether an object store with this name counts for quotas. One with the name of a policy belongs to all tenants.
+    pub fn counts_for_tenants(&self, store: &str) -> bool {
+        self.feature_level() >= FeatureLevel::WHOLE_COPIES && self.policies.get(store).is_none()
+    }
+
+    pub fn object_stores_under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a ObjectStore> {
+        self.catalog.stores.iter().filter(move |store| {
+            store.kind() == StoreKind::Objects
+                && store.name.starts_with(prefix)
+                && self.counts_for_tenants(&store.name)
+        })
+    }
+
     /// The volumes and snapshots under a prefix, without those of file systems.
     pub fn volumes_under(&self, prefix: &str) -> impl Iterator<Item = &Volume> {
         self.map.volumes.with_prefix(prefix.to_owned()).filter(|volume| !is_internal(&volume.name))
@@ -74,6 +89,9 @@ impl ClusterState {
 
     pub fn provisions(&self, prefix: &str) -> Provisions {
         let mut sum = Provisions { bytes: 0, names: self.catalog.buckets_with_prefix(prefix).len() as u64 };
+        // A store outlives its last bucket.
+        let is_empty = |store: &&ObjectStore| self.catalog.buckets_in(store.id).next().is_none();
+        sum.names += self.object_stores_under(prefix).filter(is_empty).count() as u64;
         let names = |volume: &Volume| self.counted_names(volume);
         for volume in self.volumes_under(prefix) {
             sum.names += names(volume);
@@ -107,7 +125,13 @@ impl ClusterState {
     ) -> Result<(), StateError> {
         // These finish or undo work that was admitted. A failover must not fail for a quota either.
         if self.catalog.quotas.is_empty()
-            || matches!(command, Command::EndSnapshot(_) | Command::EndTask(_) | Command::ChangeMirror(_))
+            || matches!(
+                command,
+                Command::EndSnapshot(_)
+                    | Command::EndTask(_)
+                    | Command::ChangeMirror(_)
+                    | Command::BeyondQuota(_)
+            )
         {
             return Ok(());
         }
@@ -122,7 +146,13 @@ impl ClusterState {
         let mut names = Vec::from_iter(
             grown.map(|volume| self.store_of(volume.id).map_or(&volume.name, |store| &store.name)),
         );
-        if let Command::AddBucket(add) = command {
+        let inner = match command {
+            Command::OnLiveNodes(outer) if self.feature_level() >= FeatureLevel::WHOLE_COPIES => {
+                body(outer.command.as_deref())
+            }
+            _ => Some(command),
+        };
+        if let Some(Command::AddBucket(add)) = inner {
             names.extend(add.bucket.iter().map(|bucket| &bucket.name));
         }
         for quota in self
@@ -156,6 +186,18 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Applies a command of an operator that no tenant may prevent, such as the snapshot of a backup.
+    pub(super) fn beyond_quota(
+        &mut self,
+        outer: &BeyondQuota,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.execute(
+            body(outer.command.as_deref()).ok_or(CommandError::Field { field: "command.body" })?,
+            touched,
+        )
+    }
+
     pub(super) fn set_quota(
         &mut self,
         set: &SetTenantQuotaRequest,
@@ -178,6 +220,7 @@ impl ClusterState {
             names_max: set.names_max.unwrap_or(old.names_max),
             iops_max: set.iops_max.unwrap_or(old.iops_max),
             rate_max: set.rate_max.unwrap_or(old.rate_max),
+            lock_days_max: set.lock_days_max.unwrap_or(old.lock_days_max),
             is_full: old.is_full && (1..=old.used_bytes_max).contains(&used_bytes_max),
         };
         let quotas = &mut self.change_catalog(touched).quotas;

@@ -50,13 +50,19 @@ impl ClusterState {
     }
 
     /// The snapshots that are deleted with a volume. Its schedule would replace them faster than a user deletes them.
+    ///
+    /// A file also takes those of its backups along, because libvirt cannot delete them.
     pub fn deleted_with(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let has_schedule = match self.feature_level() >= FeatureLevel::GUARDS {
             true => !self.schedule_of(volume).is_empty(),
             // Earlier releases take a label for the policy.
             false => self.policies.get(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty()),
         };
-        self.scheduled_snapshots(volume.id).filter(move |_| has_schedule)
+        let is_file = volume.name.contains('/') && self.feature_level() >= FeatureLevel::WHOLE_COPIES;
+        self.snapshots_of(volume.id).filter(move |snapshot| {
+            has_schedule && self.is_of_schedule(snapshot)
+                || is_file && schedule::is_backup_name(&snapshot.name)
+        })
     }
 
     /// Applies a command, and spares the snapshots that it would shorten without naming them.
@@ -68,12 +74,22 @@ impl ClusterState {
         let command = body(outer.command.as_deref()).ok_or(CommandError::Field { field: "command.body" })?;
         let before = self.clone();
         let reply = self.execute(command, touched)?;
-        let named = BTreeSet::from_iter(&outer.delete_snapshots);
-        for one in schedule::shortened(&before, self, outer.unix_ms) {
+        self.spare_shortened(&before, outer.unix_ms, &outer.delete_snapshots, touched);
+        Ok(reply)
+    }
+
+    pub(super) fn spare_shortened(
+        &mut self,
+        before: &Self,
+        unix_ms: u64,
+        named: &[u32],
+        touched: &mut Touched,
+    ) {
+        let named = BTreeSet::from_iter(named);
+        for one in schedule::shortened(before, self, unix_ms) {
             let until = if named.contains(&one.snapshot.0) { 0 } else { one.old_end_unix_ms };
             self.volumes.entry(one.snapshot).or_default().spared_until_unix_ms = until;
             touched.volumes.insert(one.snapshot);
         }
-        Ok(reply)
     }
 }

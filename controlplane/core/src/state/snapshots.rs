@@ -31,6 +31,7 @@ use super::command::{
 use super::error::StateError;
 use super::file_snapshots::SCHEDULED_CONTENT_ID;
 use super::limits::with_own;
+use super::uses::Intent;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 use crate::schedule::is_scheduled_name;
 
@@ -81,13 +82,16 @@ impl ClusterState {
             && self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == own)
     }
 
+    /// Whether a volume surely has no data.
+    pub fn is_unopened(&self, id: VolumeId) -> bool {
+        self.volumes.get(&id).is_some_and(|private| private.is_unopened)
+    }
+
     /// Whether a snapshot of the volume can begin now, and may have data.
     pub fn is_worth_a_snapshot(&self, volume: &Volume) -> bool {
-        if self.scheduled_file_system(volume).is_some() {
-            return volume.frozen.is_none() && self.check_not_standby(volume).is_ok();
-        }
-        let is_unopened = self.volumes.get(&volume.id).is_some_and(|private| private.is_unopened);
-        !is_unopened && self.changeable(volume.id).is_ok() && self.check_no_task(volume).is_ok()
+        let may_have_data = self.scheduled_file_system(volume).is_some()
+            || !self.is_unopened(volume.id) && self.changeable(volume.id).is_ok();
+        may_have_data && self.admit(volume, Intent::Snapshot).is_ok()
     }
 
     /// Refuses a change of a snapshot.
@@ -98,14 +102,12 @@ impl ClusterState {
         }
     }
 
-    /// Returns a volume whose name, size and layers may change: no snapshot, and not frozen.
+    /// Returns a volume that users can change: no snapshot, and not one of a store.
     pub(super) fn changeable(&self, id: VolumeId) -> Result<&Volume, StateError> {
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         if is_internal(&volume.name) {
             Err(StateError::VolumeNotFound { name: volume.name.clone() })
-        } else if volume.frozen.is_some() {
-            Err(StateError::VolumeFrozen { name: volume.name.clone() })
         } else {
             Ok(volume)
         }
@@ -129,7 +131,7 @@ impl ClusterState {
         self.check_room_for(&new)?;
         for (index, (id, name)) in new.snapshots.iter().enumerate() {
             let volume = self.changeable(*id)?;
-            self.check_no_task(volume)?;
+            self.admit(volume, Intent::Snapshot)?;
             let full = format!("{}@{name}", volume.name);
             if !is_snapshot_name(name) {
                 return Err(StateError::SnapshotNameInvalid { name: full });
@@ -417,18 +419,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let (_, volume) = self.snapshot(id)?;
-        let present = self.changeable(volume)?;
-        self.check_not_standby(present)?;
-        self.check_not_held(present, 0)?;
-        self.check_no_running_task(present)?;
-        if !present.attached_nodes.is_empty() {
-            let nodes = self.attached(present);
-            return Err(StateError::VolumeAttached { name: present.name.clone(), nodes });
-        }
-        self.check_no_absent_client(present)?;
-        if !self.is_reserved(volume) {
-            self.check_not_owned(present)?;
-        }
+        self.admit(self.changeable(volume)?, Intent::RollBack)?;
         self.outdate_clients(volume, touched);
         self.return_to(id, touched)
     }
@@ -461,30 +452,12 @@ impl ClusterState {
     /// Detaches a clone from its snapshot. Both keep their data: a layer stays as long as one of them uses it.
     pub(super) fn flatten(&mut self, command: &Flatten, touched: &mut Touched) -> Result<Reply, StateError> {
         let id = VolumeId(command.volume);
-        self.changeable(id)?;
+        self.admit(self.changeable(id)?, Intent::Flatten)?;
         let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
         if volume.cloned_from.take().is_some() {
             touched.volumes.insert(id);
         }
         Ok(Reply::Volume(Box::new(volume.clone())))
-    }
-
-    /// Why a volume or snapshot cannot be deleted, besides clients that have it open.
-    pub(super) fn check_unused(&self, volume: &Volume) -> Result<(), StateError> {
-        if volume.frozen.is_some() {
-            return Err(StateError::VolumeFrozen { name: volume.name.clone() });
-        }
-        let snapshots: Vec<String> = self.snapshots_of(volume.id).map(|other| other.name.clone()).collect();
-        if !snapshots.is_empty() {
-            return Err(StateError::HasSnapshots { name: volume.name.clone(), snapshots });
-        }
-        let clones = self.map.volumes.of_lineage(volume.lineage);
-        let clones = clones.filter(|other| other.cloned_from == Some(volume.id));
-        let clones: Vec<String> = clones.map(|other| other.name.clone()).collect();
-        if clones.is_empty() {
-            return Ok(());
-        }
-        Err(StateError::HasClones { name: volume.name.clone(), clones })
     }
 }
 

@@ -69,6 +69,12 @@ impl ClusterState {
         Err(StateError::CatalogFull { what, max: OBJECT_STORES_MAX })
     }
 
+    /// Refuses a further store if the quotas were counted for fewer. `stores_max` 0 is no limit.
+    pub(super) fn check_count_is_current(&self, stores_max: u32) -> Result<(), StateError> {
+        let is_reached = (1..=self.catalog.stores.len()).contains(&(stores_max as usize));
+        if is_reached && !self.catalog.quotas.is_empty() { Err(StateError::CountOutdated) } else { Ok(()) }
+    }
+
     /// The version of the next map, unless a command of a mirror has needed several ids.
     pub(super) fn new_store_id(&mut self, touched: &mut Touched) -> u64 {
         let id = self.next_version().0.max(self.catalog.last_store_id + 1);
@@ -125,11 +131,7 @@ impl ClusterState {
             let exists = StateError::CatalogExists { what: kind.noun(), name: name.to_owned() };
             return if is_repeated { Ok(Reply::Done) } else { Err(exists) };
         }
-        if !self.catalog.quotas.is_empty()
-            && (1..=self.catalog.stores.len()).contains(&(add.stores_max as usize))
-        {
-            return Err(StateError::CountOutdated);
-        }
+        self.check_count_is_current(add.stores_max)?;
         let policy = if new.policy.is_empty() { DEFAULT } else { &new.policy };
         self.policies.get(policy).ok_or_else(|| StateError::PolicyNotFound { name: policy.to_owned() })?;
         self.add_store(

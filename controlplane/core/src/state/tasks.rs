@@ -18,6 +18,7 @@ use xsan_formats::proto::{Task, TaskEnding, TaskOutcome};
 
 use super::command::{Command, CommandError, DeleteVolume, InTask, NewVolume, Reply};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched};
 pub use table::Tasks;
 
@@ -43,7 +44,7 @@ impl ClusterState {
         if let Some(decision) = self.check_mirror_open(volume, owner) {
             return decision;
         }
-        self.check_not_standby(volume)?;
+        self.admit(volume, Intent::Open)?;
         self.check_internal_open(volume, owner)?;
         self.check_exclusive_export(volume, owner)?;
         let refusing =
@@ -56,17 +57,6 @@ impl ClusterState {
         Task::number_of_owner(owner)
             .filter(|number| !is_writing(number))
             .map_or(Ok(()), |number| Err(StateError::TaskEnded { number }))
-    }
-
-    /// Refuses a use of a volume's content while a task or a standby holds the volume, or a task has left it incomplete.
-    pub(super) fn check_no_task(&self, volume: &Volume) -> Result<(), StateError> {
-        self.check_not_standby(volume)?;
-        self.tasks.other_writing(volume.id).map_or(Ok(()), |task| Err(self.refused_by(task, volume)))
-    }
-
-    /// Refuses a change of a volume or snapshot that a running task needs.
-    pub(super) fn check_no_running_task(&self, volume: &Volume) -> Result<(), StateError> {
-        self.tasks.other_needing(volume.id).map_or(Ok(()), |task| Err(self.refused_by(task, volume)))
     }
 
     pub(super) fn begin_task(
@@ -99,7 +89,7 @@ impl ClusterState {
             (task.volume, task.is_new, task.is_incomplete) = (volume.id.0, true, true);
         }
         for id in task.snapshots.iter().chain([&task.volume]).map(|id| VolumeId(*id)) {
-            self.check_no_task(self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?)?;
+            self.admit(self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?, Intent::Use)?;
         }
         task.number = self.next_version().0;
         self.tasks.add(task.clone())?;
@@ -114,8 +104,7 @@ impl ClusterState {
         begin: &BeginTask,
         touched: &mut Touched,
     ) -> Result<Option<Task>, StateError> {
-        self.changeable(volume.id)?;
-        self.check_not_standby(volume)?;
+        self.admit(self.changeable(volume.id)?, Intent::ReplaceImport)?;
         if let Some(earlier) = self.tasks.writing(volume.id).cloned() {
             if !earlier.is_interrupted
                 && (earlier.number, earlier.reports) != (begin.replaces, begin.replaces_reports)
@@ -126,16 +115,7 @@ impl ClusterState {
             self.fence_all(volume.id, touched);
             return Ok(Some(earlier));
         }
-        self.check_not_held(volume, 0)?;
-        let opening = self.claims.of(volume.id).filter_map(|claim| claim.node);
-        let users = volume.attached_nodes.iter().copied().chain(opening).chain(self.locks.nodes(volume.id));
-        let nodes: Vec<String> = users.map(|node| self.node_name(node)).collect();
-        if !nodes.is_empty() {
-            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
-        }
-        self.check_no_absent_client(volume)?;
-        self.check_not_owned(volume)?;
-        Ok(None)
+        self.admit(volume, Intent::Overwrite).map(|()| None)
     }
 
     pub(super) fn report_task(

@@ -15,6 +15,7 @@ use xsan_formats::proto::command::{BeginErasure, EndErasure};
 
 use super::command::{Reply, ResizeVolume};
 use super::error::StateError;
+use super::uses::Intent;
 use super::{ClusterState, Touched};
 
 impl ClusterState {
@@ -62,7 +63,7 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let id = VolumeId(begin.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        self.check_not_standby(volume)?;
+        self.admit(volume, Intent::Open)?;
         if self.needs_truncation(volume) && volume.erasing_since.is_none() {
             self.truncate(id, touched)?;
         }

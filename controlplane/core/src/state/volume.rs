@@ -25,6 +25,7 @@ use super::command::{CommandError, CreateVolume, DeleteVolume, NewVolume, OnLive
 use super::error::StateError;
 use super::homes::at_home;
 use super::policy::places_alike;
+use super::uses::{Intent, Use};
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 
 impl ClusterState {
@@ -308,18 +309,11 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         check_size(name, size_bytes)?;
-        if let Some(volume) = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes) {
-            self.check_not_held(volume, shrinker.unwrap_or_default())?;
-            self.check_no_absent_client(volume)?;
-            self.outdate_clients(volume.id, touched);
-        }
-        // The first release shrinks attached volumes. Nodes of both releases must reach the same state.
-        if self.feature_level() >= FeatureLevel::SPACE {
-            self.check_shrink(name, size_bytes)?;
-        }
         if let Some(volume) = self.map.volume_named(name) {
-            self.changeable(volume.id)?;
-            self.check_no_task(volume)?;
+            let (id, shrinks) = (volume.id, size_bytes < volume.size_bytes);
+            let intent =
+                if shrinks { Intent::Shrink { run: shrinker.unwrap_or_default() } } else { Intent::Grow };
+            self.admit(self.changeable(id)?, intent)?;
             if size_bytes > volume.size_bytes && volume.erasing_since.is_some() {
                 return Err(StateError::VolumeErasing { name: name.to_owned() });
             }
@@ -328,6 +322,9 @@ impl ClusterState {
             }
             self.check_pool_size(name, size_bytes, Some(volume.id))?;
             self.check_parent_size(volume, size_bytes)?;
+            if shrinks {
+                self.outdate_clients(id, touched);
+            }
         }
         let volume = self.volume_mut(name)?;
         if size_bytes < volume.size_bytes && shrinker.is_none() {
@@ -345,15 +342,12 @@ impl ClusterState {
 
     /// Refuses to shrink an attached volume: its clients would still use the space behind the new end.
     ///
-    /// `api` calls this at every feature level, on a state that may be slightly outdated.
+    /// The first release shrinks such volumes. So below level `SPACE`, only the API refuses that, with this function.
     pub fn check_shrink(&self, name: &str, size_bytes: u64) -> Result<(), StateError> {
-        let shrinks = |volume: &&Volume| size_bytes < volume.size_bytes && !volume.attached_nodes.is_empty();
-        match self.map.volume_named(name).filter(shrinks) {
-            Some(volume) => {
-                Err(StateError::ShrinkAttached { name: name.to_owned(), nodes: self.attached(volume) })
-            }
-            None => Ok(()),
-        }
+        let shrinking = self.map.volume_named(name).filter(|volume| size_bytes < volume.size_bytes);
+        shrinking
+            .and_then(|volume| self.refusal(volume, Use::Client, Intent::Shrink { run: 0 }))
+            .map_or(Ok(()), Err)
     }
 
     /// Names of the nodes where clients have the volume open.
@@ -373,28 +367,13 @@ impl ClusterState {
         let id = VolumeId(command.volume);
         let volume = self.map.volumes.get(&id).filter(|volume| !is_internal(&volume.name));
         let volume = volume.ok_or(StateError::VolumeIdNotFound { id })?;
-        self.check_not_standby(volume)?;
-        // libvirt deletes files without knowing of mirrors.
-        if !volume.name.contains('/') || volume.snapshot_of.is_some() {
-            let noun = if volume.snapshot_of.is_some() { "snapshot" } else { "volume" };
-            self.check_not_mirrored(id, format!("{noun} {}", volume.name))?;
-        }
-        self.check_not_held(volume, 0)?;
-        self.check_no_running_task(volume)?;
-        if !volume.attached_nodes.is_empty() {
-            let nodes = self.attached(volume);
-            return Err(StateError::VolumeAttached { name: volume.name.clone(), nodes });
-        }
-        self.check_no_absent_client(volume)?;
+        self.admit(volume, Intent::Delete)?;
         for snapshot in Vec::from_iter(self.deleted_with(volume).map(|snapshot| snapshot.id.0)) {
             self.delete_volume(&DeleteVolume { volume: snapshot }, touched)?;
         }
         if self.mirror_of(id).is_some() {
             return self.delete_mirrored_file(id, touched).map(|()| Reply::Done);
         }
-        let volume = &self.map.volumes[&id];
-        self.check_unused(volume)?;
-        self.check_no_files(&volume.libvirt_pool)?;
         self.remove_volume(id, touched);
         Ok(Reply::Done)
     }
@@ -422,7 +401,6 @@ impl ClusterState {
         let (id, name) = (VolumeId(command.volume), command.name.as_str());
         self.check_volume_name(name)?;
         let volume = self.changeable(id)?;
-        self.check_not_standby(volume)?;
         if !volume.libvirt_pool.is_empty() {
             // The parent of a pool is no file itself.
             check_name("volume", name)?;
@@ -434,15 +412,8 @@ impl ClusterState {
             return Err(StateError::VolumeExists { name: name.to_owned() });
         }
         self.check_pool_size(name, volume.size_bytes, Some(id))?;
-        std::iter::once(volume)
-            .chain(self.snapshots_of(id))
-            .try_for_each(|one| self.check_not_held(one, 0).and_then(|()| self.check_no_running_task(one)))?;
-        let is_open = |volume: &&Volume| !volume.attached_nodes.is_empty();
-        if let Some(open) = std::iter::once(volume).chain(self.snapshots_of(id)).find(is_open) {
-            let nodes = self.attached(open);
-            return Err(StateError::RenameAttached { name: open.name.clone(), nodes });
-        }
-        self.check_no_absent_client(volume)?;
+        self.admit(volume, Intent::Rename)?;
+        self.snapshots_of(id).try_for_each(|snapshot| self.admit(snapshot, Intent::RenameSnapshot))?;
         self.outdate_clients(id, touched);
         Ok(Reply::Volume(Box::new(self.set_name(id, name, touched))))
     }

@@ -39,6 +39,7 @@ pub(super) async fn create_schedule(mut action: Action) -> Outcome {
         access_key: fields.or_default("access_key")?,
         secret_key: fields.or_default("secret_key")?,
         passphrase: fields.or_default("passphrase")?,
+        ..proto::BackupPlan::default()
     };
     let request = proto::SetBackupScheduleRequest { plan: Some(plan), replaces: false };
     schedule(&change!(action, SetBackupSchedule, request))

@@ -63,6 +63,7 @@ pub(super) async fn set_quota(mut action: Action) -> Outcome {
         names_max: action.fields.optional("names")?,
         iops_max: action.fields.optional("iops_max")?,
         rate_max: action.fields.limit_bytes("rate_max")?,
+        lock_days_max: None,
         dry_run: action.is_trial(),
     };
     Ok(value(TenantQuotaView::of(&change!(action, SetTenantQuota, request))))

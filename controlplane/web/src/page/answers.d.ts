@@ -146,7 +146,8 @@ type Mirror = Periodic & {
   bytes_per_second: Maybe;
   members: { name: string }[];
 };
-type Backup = Periodic & { repository: string; volumes: string[]; point: string | null };
+type Backup = Periodic &
+  Record<'volumes' | 'pools' | 'prefixes', string[]> & { repository: string; all: boolean; point: string | null };
 type Peer = { name: string; addresses: string[]; answer_us: Maybe; problem: string | null };
 
 type Speed = { bytes_per_second: number; rate_is_measured: boolean };

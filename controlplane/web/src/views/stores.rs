@@ -15,6 +15,7 @@ use xsan_client::view::value;
 use xsan_control_api::observe::footprint::Footprints;
 use xsan_control_api::observe::survey::Survey;
 use xsan_control_api::observe::usage::Usage;
+use xsan_protocol::health::{Check, fill_check};
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::{
@@ -42,11 +43,16 @@ fn with_states(survey: &Survey, rows: Vec<(Value, Option<&ObjectStoreStatus>, bo
         let store = store.and_then(|store| store.entry.clone()).unwrap_or_default();
         let spare = footprint(survey, &footprints, &store)
             .map(|one| (one.failures_survived, one.failures_survived_max));
+        let bytes = |field: &str| view[field].as_u64().unwrap_or_default();
+        let used = bytes("size_bytes") + bytes("earlier_bytes") + bytes("upload_bytes");
+        let is_full =
+            bytes("quota_bytes") > 0 && fill_check(used, bytes("quota_bytes")) == Some(Check::StoreFull);
         view["state"] = Value::from(match spare {
             _ if store.has_lost_data => "damaged",
             _ if survey.health.is_empty() => "unknown",
             Some((None, _)) => "inactive",
             _ if store.is_standby => "standby",
+            _ if is_full => "full",
             Some((Some(now), most)) if has_answered && now < most => "degraded",
             Some(_) if has_answered => "healthy",
             _ => "unknown",

@@ -99,6 +99,13 @@ impl Gateway {
         Self { router: Arc::new(Router::new(place, link, local, volumes)), clients: Arc::default() }
     }
 
+    /// The longest retention in compliance mode that the quotas of a bucket allow.
+    pub fn lock_days_max(&self, bucket: &str) -> Option<u64> {
+        let catalog = self.link().catalog();
+        let own = catalog.quotas.iter().filter(|quota| bucket.starts_with(&quota.prefix));
+        own.map(|quota| quota.lock_days_max).filter(|days| *days != 0).min()
+    }
+
     /// The connection to the control process.
     pub fn link(&self) -> &Link {
         &self.router.link

@@ -48,6 +48,20 @@ fn check(head: &PutHead, object: &str) -> Result<(), Refusal> {
     }
 }
 
+/// Refuses a put whose bucket would lock it for longer than a quota allows.
+async fn check_lock(gateway: &Gateway, name: &str) -> Result<(), Refusal> {
+    let Some(max) = gateway.lock_days_max(name) else { return Ok(()) };
+    let lock = gateway.bucket(name).await?.settings().await?.lock;
+    let Some(lock) = lock.filter(|lock| lock.is_compliance && u64::from(lock.days) > max) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "its default retention of {} days is longer than the {max} that the quota allows; shorten it",
+        lock.days
+    );
+    Err(Refusal::because(Code::InvalidArgument, format!("bucket {name}"), reason))
+}
+
 pub async fn run(
     gateway: &Gateway,
     visitor: &Visitor,
@@ -61,6 +75,9 @@ pub async fn run(
     visitor.uses("bucket", &head.bucket)?;
     let object = object(&head.bucket, &head.key);
     check(&head, &object)?;
+    if !is_restore {
+        check_lock(gateway, &head.bucket).await?;
+    }
     // A write that names no version has seen none.
     let seen = Some(seen(&object, &head.seen)?.unwrap_or_default());
     let condition = head.metadata.as_ref().map(|all| match all.replaced_etag.as_str() {

@@ -150,6 +150,8 @@ fn actions((json, is_negated): (&Json, bool)) -> Result<Vec<Action>, PolicyError
 /// The terms of all statements of one policy.
 struct Parser<'a> {
     bucket: &'a str,
+    /// Whether any bucket in a resource stands for this one.
+    is_stored: bool,
     has_variables: bool,
     text_count: usize,
 }
@@ -169,7 +171,10 @@ impl Parser<'_> {
         let is_here = |path: &&str| pattern::matches(path.split('/').next().unwrap_or_default(), self.bucket);
         let elsewhere =
             || wrong("the resource", text, &format!("is not below {RESOURCE_START}{}", self.bucket));
-        Pattern::new(path.filter(is_here).ok_or_else(elsewhere)?, self.has_variables)
+        let renamed = path
+            .filter(|_| self.is_stored)
+            .map(|path| format!("{}{}", self.bucket, path.find('/').map_or("", |slash| &path[slash..])));
+        Pattern::new(path.filter(is_here).or(renamed.as_deref()).ok_or_else(elsewhere)?, self.has_variables)
             .map_err(|problem| wrong("the resource", text, problem))
     }
 
@@ -230,6 +235,15 @@ impl Parser<'_> {
 impl Policy {
     /// Parses the policy of a bucket.
     pub fn parse(bucket: &str, text: &[u8]) -> Result<Self, PolicyError> {
+        Self::read(bucket, text, false)
+    }
+
+    /// Parses a policy that a bucket has already. The copy of a bucket, as in a rehearsal, has another name than in its policy.
+    pub fn parse_stored(bucket: &str, text: &[u8]) -> Result<Self, PolicyError> {
+        Self::read(bucket, text, true)
+    }
+
+    fn read(bucket: &str, text: &[u8], is_stored: bool) -> Result<Self, PolicyError> {
         if text.len() > POLICY_BYTES_MAX {
             return Err(wrong("the policy", "", &format!("has more than {POLICY_BYTES_MAX} bytes")));
         }
@@ -243,7 +257,7 @@ impl Policy {
         };
         let listed = fields.get("Statement").map(Json::items).filter(|items| !items.is_empty());
         let listed = listed.ok_or_else(|| wrong("the policy", "", "has no statement"))?;
-        let mut parser = Parser { bucket, has_variables, text_count: 0 };
+        let mut parser = Parser { bucket, is_stored, has_variables, text_count: 0 };
         Ok(Self { statements: listed.iter().map(|json| parser.statement(json)).collect::<Result<_, _>>()? })
     }
 

@@ -25,6 +25,8 @@ pub struct Terms {
     /// The ownership is `BucketOwnerEnforced`.
     pub has_no_acls: bool,
     pub has_lock: bool,
+    /// Those of the default retention, if its mode is compliance.
+    pub compliance_days: u32,
     pub wants_encryption: bool,
     pub quota_bytes: u64,
 }
@@ -34,6 +36,7 @@ impl Terms {
         let terms = Self {
             revision: record.revision,
             has_lock: record.lock.is_some(),
+            compliance_days: record.lock.filter(|lock| lock.is_compliance).map_or(0, |lock| lock.days),
             wants_encryption: record.documents.contains_key(ServerSideEncryptionConfiguration::NAME),
             quota_bytes: record.quota_bytes,
             ..Self::default()
@@ -47,7 +50,7 @@ impl Terms {
             settings::of::<OwnershipControls>(record).ok()?.into_iter().flat_map(|all| all.rules);
         let has_no_acls =
             ownership.any(|rule| rule.object_ownership.as_str() == ObjectOwnership::BUCKET_OWNER_ENFORCED);
-        let policy = record.documents.get(settings::POLICY).map(|text| Policy::parse(bucket, text));
+        let policy = record.documents.get(settings::POLICY).map(|text| Policy::parse_stored(bucket, text));
         let acl = record.documents.get(settings::ACL).map_or(&[][..], |name| name);
         let blocks = Blocks {
             ignores_acls: has_no_acls || block.ignore_public_acls == Some(true),

@@ -43,6 +43,7 @@ pub async fn put_object_lock_configuration(
         ));
     }
     let lock = document.rule.as_ref().map(default_retention).transpose()?.unwrap_or_default();
+    lock::admit(context.gate(), Some(if lock.is_compliance { lock.days.into() } else { 0 })).await?;
     context.require_level().await?;
     if settings::record(context.bucket()).await?.versioning() != Versioning::Enabled {
         return Err(s3_error!(InvalidBucketState, "object lock needs versioning; enable that first"));
@@ -128,6 +129,7 @@ pub async fn put_object_retention(
         }
         _ => return Err(s3_error!(MalformedXML, "a retention needs both Mode and RetainUntilDate")),
     };
+    lock::admit(context.gate(), Some(lock::compliance_days(retention))).await?;
     let bypasses_governance = may_bypass(context, &input.key, input.version_id.as_deref()).await?;
     let version = read::version_to_change(context).await?;
     let amend =

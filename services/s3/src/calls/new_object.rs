@@ -34,6 +34,7 @@ pub async fn of_request(context: &mut Context<'_>, key: &str) -> S3Result<(Attri
     if attributes.retention.is_some() || attributes.has_legal_hold {
         lock::require(gate).await?;
     }
+    lock::admit(gate, attributes.retention.map(lock::compliance_days)).await?;
     if is_asked {
         context.require_encrypted().await?;
     } else if client_key.is_none() && !context.is_encrypted() {

@@ -22,6 +22,8 @@ pub struct History {
 }
 
 impl History {
+    pub const KINDS: u32 = 16;
+
     pub fn new(seed: u64) -> Self {
         Self { state: ClusterState::default(), seed, draws: 0 }
     }
@@ -43,24 +45,24 @@ impl History {
         commands
     }
 
-    fn random(&mut self) -> u64 {
+    pub fn random(&mut self) -> u64 {
         self.draws += 1;
         hash(&[self.seed, self.draws])
     }
 
-    fn below(&mut self, end: u32) -> u32 {
+    pub fn below(&mut self, end: u32) -> u32 {
         (self.random() % u64::from(end)) as u32
     }
 
-    fn coin(&mut self) -> bool {
+    pub fn coin(&mut self) -> bool {
         self.below(2) == 0
     }
 
-    fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+    pub fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
         items.get(self.below(items.len().max(1) as u32) as usize).cloned()
     }
 
-    fn word(&mut self, words: &[&str]) -> String {
+    pub fn word(&mut self, words: &[&str]) -> String {
         self.pick(words).expect("there are words").to_owned()
     }
 
@@ -69,7 +71,7 @@ impl History {
     }
 
     /// A volume or snapshot that users can name.
-    fn volume(&mut self) -> Option<Volume> {
+    pub fn volume(&mut self) -> Option<Volume> {
         let shown = self.state.map().volumes.values().filter(|volume| !is_internal(&volume.name));
         self.pick(&Vec::from_iter(shown.cloned()))
     }
@@ -109,7 +111,13 @@ impl History {
 
     /// `None`: the state has no object for the kind that was drawn.
     pub fn draw(&mut self) -> Option<Command> {
-        match self.below(16) {
+        let kind = self.below(Self::KINDS);
+        self.draw_kind(kind)
+    }
+
+    /// Like `draw`, for a number below `KINDS`.
+    pub fn draw_kind(&mut self, kind: u32) -> Option<Command> {
+        match kind {
             0..4 => self.of_volume(),
             4..7 => self.of_client(),
             7 => self.of_guest(),

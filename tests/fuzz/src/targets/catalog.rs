@@ -15,6 +15,7 @@ const fn roster(change: Change) -> Command {
 fn add_bucket(name: &str, store: &str) -> Command {
     let new = proto::CreateBucketRequest { name: name.into(), store: store.into(), ..Default::default() };
     Command::AddBucket(AddBucket {
+        stores_max: 0,
         bucket: Some(new),
         created_unix_ms: 1,
         request: 78,
@@ -110,6 +111,9 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
         Command::OnLiveNodes(Box::new(proto::command::OnLiveNodes {
             command: Some(Box::new(add_file_system("near").into())),
             down: vec![3],
+        })),
+        Command::BeyondQuota(Box::new(proto::command::BeyondQuota {
+            command: Some(Box::new(add_file_system("beyond").into())),
         })),
         roster(Change::Begin(proto::SecureClusterRequest {
             networks: vec![proto::AllowedNetwork {

@@ -9,10 +9,11 @@ use xsan_client::view::mirror::ScheduleView;
 use xsan_client::{ClientError, ControlClient};
 use xsan_common::process::exit;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{BackupPlan, ListBackupSchedulesReply};
 use xsan_transfer::backup;
 
-use super::Place;
+use super::{Periods, Place, Sources};
 use crate::cli::mirror::milliseconds;
 use crate::cli::transfer::{monitor, s3_settings};
 use crate::cli::{NoQuestion, values};
@@ -54,9 +55,8 @@ pub enum ScheduleCommand {
 pub struct CreateOptions {
     /// Name of the schedule
     name: String,
-    /// Names of the volumes, file systems and buckets, as for backup create
-    #[arg(required = true, value_name = "VOLUME")]
-    volumes: Vec<String>,
+    #[command(flatten)]
+    sources: Sources,
     #[command(flatten)]
     place: Place,
     /// The node that makes the backups. A directory needs it, and must be on its host [default: any]
@@ -74,6 +74,8 @@ pub struct CreateOptions {
     /// After each backup, delete the points of this schedule that its newest COUNT points do not need [default: keep all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    #[command(flatten)]
+    periods: Periods,
     /// Copy all data if a restore would otherwise need more points than this
     #[arg(long, value_name = "COUNT", default_value_t = backup::CreateOptions::CHAIN_MAX_DEFAULT,
           value_parser = clap::value_parser!(u16).range(1..))]
@@ -98,9 +100,16 @@ fn plan(given: CreateOptions) -> Result<BackupPlan, Failure> {
     let repository = given.place.repository.to_string_lossy().into_owned();
     let late_after =
         given.late_after.unwrap_or_else(|| given.every.saturating_add(given.every / 2 + LATE_MARGIN));
+    let calendar = backup::Calendar::from(given.periods);
     let plan = BackupPlan {
         name: given.name,
-        volumes: given.volumes,
+        volumes: given.sources.volumes,
+        pools: given.sources.pool,
+        prefixes: given.sources.prefix,
+        all: given.sources.all,
+        keep_daily: calendar.days,
+        keep_weekly: calendar.weeks,
+        keep_monthly: calendar.months,
         node: given.node.unwrap_or_default(),
         every_ms: milliseconds(given.every),
         phase_ms: milliseconds(given.at),
@@ -144,14 +153,7 @@ fn list(reply: &ListBackupSchedulesReply, as_json: bool) -> String {
             .problem
             .as_ref()
             .map_or_else(|| view.state.to_owned(), |problem| format!("{}: {problem}", view.state));
-        vec![
-            view.name.clone(),
-            view.volumes.join(","),
-            view.repository.clone(),
-            interval(view.every_ms),
-            last,
-            state,
-        ]
+        vec![view.name.clone(), view.saves(), view.repository.clone(), interval(view.every_ms), last, state]
     };
     let columns = [
         Text("SCHEDULE"),
@@ -218,12 +220,16 @@ async fn run_now(client: &ControlClient, name: &str, as_json: bool) -> Result<Sh
 pub async fn run(client: &ControlClient, command: ScheduleCommand, as_json: bool) -> Result<Shown, Failure> {
     Ok(Shown::from(match command {
         ScheduleCommand::Create(mut given) => {
-            for source in &mut given.volumes {
+            for source in &mut given.sources.volumes {
                 *source = backup::find_source(client, &monitor(), source).await?;
             }
             let (name, replaces) = (given.name.clone(), given.replace);
-            let reply =
-                client.set_backup_schedule(plan(*given)?, replaces).await.about("backup schedule", &name)?;
+            let plan = plan(*given)?;
+            // A node of release 0.4.0 would ignore these options.
+            if plan.needs_whole_copies() {
+                client.require_level(FeatureLevel::WHOLE_COPIES, &format!("backup schedule {name}")).await?;
+            }
+            let reply = client.set_backup_schedule(plan, replaces).await.about("backup schedule", &name)?;
             match reply.schedules.first().filter(|_| as_json) {
                 Some(schedule) => json(ScheduleView::of(schedule, reply.unix_ms)),
                 None => format!(

@@ -12,7 +12,7 @@ fn view(point: &PointInfo) -> Value {
         "volume": point.volume, "point": point.id, "base": point.base, "created_unix_ms": point.created_unix_ms,
         "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes, "cluster": point.cluster,
         "volume_created_unix_ms": point.volume_created_unix_ms, "is_encrypted": point.is_encrypted,
-        "schedule": point.schedule,
+        "schedule": point.schedule, "backing": point.backing, "missing": point.missing,
     })
 }
 
@@ -31,8 +31,13 @@ fn kind(base: Option<&str>) -> String {
 }
 
 pub fn summary(point: &PointInfo) -> String {
+    let needs = match (&point.missing, &point.backing) {
+        (Some(missing), _) => format!(", but lacks {missing}"),
+        (_, Some(base)) => format!(", on top of {base}"),
+        _ => String::new(),
+    };
     format!(
-        "{}@{} has {}, {}",
+        "{}@{} has {}, {}{needs}",
         point.volume,
         point.id,
         kind(point.base.as_deref()),
@@ -135,6 +140,7 @@ fn points(states: &[PointState], is_verified: bool) -> String {
         let state = match (is_restorable, is_verified) {
             (false, _) => "broken".to_owned(),
             _ if !lacks.is_empty() => format!("lacks {}", lacks.join(", ")),
+            _ if point.missing.is_some() => format!("lacks {}", point.missing.as_deref().unwrap_or_default()),
             (true, true) => "verified".to_owned(),
             (true, false) => "complete".to_owned(),
         };

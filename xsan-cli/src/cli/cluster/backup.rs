@@ -73,6 +73,9 @@ async fn is_copying(client: &ControlClient) -> Result<bool, Failure> {
 async fn save(client: &ControlClient, path: &Path, follows: Option<bool>) -> Result<u64, Failure> {
     let failed = |source| Failure::Secret { path: path.display().to_string(), source };
     let reply = client.back_up_state_with(BackUpStateRequest { follows }).await?;
+    if matches!(StateBackup::from_file(&reply.file), Err(BackupError::Foreign)) {
+        return Err(failed(io::Error::other("the answer has no state of a cluster; check --address")));
+    }
     // Otherwise the new file would replace a link, and its target would keep an old state.
     let place = follow_links(path).map_err(failed)?;
     check_earlier(&place, &reply.file).and_then(|()| write_private(&place, &reply.file)).map_err(failed)?;

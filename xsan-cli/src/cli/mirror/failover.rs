@@ -79,6 +79,7 @@ pub async fn promote(
         PromoteMirrorRequest { name: name.clone(), force, point: point.unwrap_or_default(), dry_run: true };
     if dry_run || force && !yes {
         let plan = client.promote_mirror(request.clone()).await.about("mirror", &name)?;
+        warn(&plan);
         if dry_run {
             return Ok(if as_json { reply_json(&plan) } else { outlook(&plan, force) });
         } else if plan.mirror.as_ref().is_none_or(|status| status.role() != MirrorRole::Primary) {
@@ -92,6 +93,9 @@ pub async fn promote(
         .promote_mirror(PromoteMirrorRequest { dry_run: false, ..request })
         .await
         .about("mirror", &name)?;
+    if yes || !force {
+        warn(&reply);
+    }
     let begun = reply.mirror.take().unwrap_or_default();
     let (peer, term) = (begun.peer.clone(), begun.term);
     let outlook = format!(
@@ -128,10 +132,15 @@ pub async fn promote(
     Ok(if as_json { reply_json(&reply) } else { lines.join("\n") })
 }
 
+fn warn(reply: &PromoteMirrorReply) {
+    reply.warnings.iter().for_each(|text| note(format_args!("warning: {text}")));
+}
+
 fn reply_json(reply: &PromoteMirrorReply) -> String {
     json(json!({
         "mirror": reply.mirror.as_ref().map(MirrorView::of),
         "point": reply.point.as_ref().map(PointView::of),
+        "warnings": reply.warnings,
         "peer_problem": Some(&reply.peer_problem).filter(|problem| !problem.is_empty()),
     }))
 }

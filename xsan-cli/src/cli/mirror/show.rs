@@ -54,14 +54,20 @@ pub fn state(view: &MirrorView) -> String {
 }
 
 pub fn rehearsal(view: &MirrorView) -> String {
-    match view.rehearsal_point {
-        Some(point) => format!(
-            "copies of point {point}: {}\nxsan-cli mirror test {} --end deletes them",
-            view.rehearsal.join(", "),
-            view.name
-        ),
-        None => format!("mirror {} has no rehearsal now", view.name),
+    let Some(point) = view.rehearsal_point else {
+        return format!("mirror {} has no rehearsal now", view.name);
+    };
+    let mut text = format!("copies of point {point}: {}\n", view.rehearsal.join(", "));
+    for member in view.members.iter().filter(|member| !member.has_left) {
+        if let Some(path) = member.backing_path.filter(|path| path.contains('/')) {
+            text += &format!(
+                "the copy of {} still names the backing file {}; if that has a copy too, change the path with qemu-img rebase -u\n",
+                member.name,
+                path.escape_debug()
+            );
+        }
     }
+    format!("{text}xsan-cli mirror test {} --end deletes them", view.name)
 }
 
 pub fn list(views: &[MirrorView]) -> String {

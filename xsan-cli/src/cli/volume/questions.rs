@@ -16,6 +16,11 @@ pub async fn before_delete(client: &ControlClient, name: &str, yes: bool) -> Res
     // If this call fails, so does the deletion, or the cluster has no snapshots yet.
     let snapshots =
         if has_user(yes) { client.list_snapshots(Some(name)).await.unwrap_or_default() } else { Vec::new() };
+    if has_user(yes)
+        && let Some(status) = client.get_volume(name).await.ok().filter(|status| !status.uses.is_empty())
+    {
+        notes(format!("volume {name} is used by: {}", status.uses.join("; ")));
+    }
     let scheduled =
         snapshots.into_iter().filter(|status| status.is_scheduled).filter_map(|status| status.snapshot);
     let names = Vec::from_iter(scheduled.map(|snapshot| snapshot.name));

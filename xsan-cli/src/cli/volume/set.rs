@@ -23,6 +23,7 @@ pub async fn plan(
     let name = &request.name.clone();
     let before = client.get_volume(name).await.about("volume", name)?;
     let reply = client.set_volume_policy(request).await.about("volume", name)?;
+    note_files(&reply, "would get");
     let (volume, snapshots) = (reply.volume.unwrap_or_default(), schedule.planned(reply.snapshots));
     if as_json {
         return Ok(json(RescheduledView::of(PlanView::of(&volume, reply.moves.as_ref()), &snapshots)));
@@ -32,6 +33,17 @@ pub async fn plan(
         dry_run::describe(&format!("volume {name}"), facts, reply.moves.as_slice()),
         &snapshots,
     ))
+}
+
+/// Names the effect on the files of a pool, if the volume is its parent.
+fn note_files(reply: &xsan_protocol::proto::SetVolumePolicyReply, verb: &str) {
+    if !reply.files.is_empty() {
+        note(format_args!("note: these files {verb} the policy too: {}", reply.files.join(", ")));
+    }
+    if !reply.other_files.is_empty() {
+        let files = reply.other_files.join(", ");
+        note(format_args!("warning: these files keep another policy until you change each: {files}"));
+    }
 }
 
 /// Gives a volume a policy, and `access` if that is given.
@@ -56,6 +68,7 @@ pub async fn change(
         once_closed(|| client.set_volume_access(name, access.number())).await.about("volume", name)?;
     }
     let reply = client.set_volume_policy(request).await.about("volume", name)?;
+    note_files(&reply, "got");
     let volume = reply.volume.unwrap_or_default();
     if !as_json {
         return Ok(with_snapshots(

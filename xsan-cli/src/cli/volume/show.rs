@@ -183,6 +183,9 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if !status.locked_by.is_empty() {
         lines.push(("Locked by", join(&status.locked_by)));
     }
+    if !status.uses.is_empty() {
+        lines.push(("Used by", status.uses.join("; ")));
+    }
     for (index, address) in nbd_addresses(map, &volume.name).into_iter().enumerate() {
         lines.push((if index == 0 { "Open at" } else { "" }, address));
     }

@@ -11,9 +11,11 @@ use std::num::NonZero;
 use xsan_protocol::error::Code;
 
 use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry};
+use crate::backup::calendar::Calendar;
 use crate::backup::identity::SnapshotName;
 use crate::backup::point::{Catalog, Maker, Point, delete_versions, exists};
 use crate::backup::prune::{Rule, Surplus, is_still_surplus, surplus};
+use crate::backup::repository::Repository;
 use crate::backup::{now_unix_ms, source};
 use crate::error::TransferError;
 use crate::exact::is_upgraded;
@@ -44,6 +46,18 @@ impl Cleanup {
                 .collect(),
         }
     }
+}
+
+/// Deletes the point of an overlay whose set has expired, unless a later point or a restore needs it.
+fn delete_if_unneeded(repository: &Repository, overlay: &str, id: &str) -> Result<(), TransferError> {
+    let catalog = Catalog::read(repository, Some(overlay))?;
+    let is_free = catalog.find(overlay, id).is_some_and(|point| !catalog.is_being_read(point, now_unix_ms()))
+        && catalog.of(overlay).all(|later| later.base.as_deref() != Some(id));
+    if is_free {
+        catalog.delete(repository, overlay, id)?;
+        delete_versions(repository, overlay, |deleted| deleted == id)?;
+    }
+    Ok(())
 }
 
 impl Run<'_> {
@@ -85,7 +99,7 @@ impl Run<'_> {
                 plan.unfinished.remove(taken.point);
             }
         }
-        if let Some(new) = new.filter(|_| self.options.keep.is_some()) {
+        if let Some(new) = new.filter(|_| self.maker.newest_count().is_some()) {
             let schedules = match catalog.of(volume).any(|point| point.maker.is_none()) {
                 true => self.schedules(volume, &names).await?,
                 false => Some(Vec::new()),
@@ -111,15 +125,24 @@ impl Run<'_> {
             Err(error) if error.code() == Code::Denied => return Ok(None),
             reply => reply?.schedules,
         };
-        let rules = schedules.into_iter().filter_map(|schedule| schedule.plan).map(|plan| Rule {
-            maker: Maker { schedule: Some(plan.name), keep: NonZero::new(plan.keep) },
+        let plans =
+            schedules.into_iter().filter_map(|schedule| schedule.plan).filter(|plan| plan.covers(volume));
+        let rules = plans.map(|plan| Rule {
+            maker: Maker {
+                keep: NonZero::new(plan.keep),
+                calendar: Calendar {
+                    days: plan.keep_daily,
+                    weeks: plan.keep_weekly,
+                    months: plan.keep_monthly,
+                },
+                schedule: Some(plan.name),
+            },
             volumes: plan.volumes,
         });
         let applies = |rule: &Rule| {
             let taken = snapshots.iter().filter_map(|name| SnapshotName::parse(name));
             let taken = Vec::from_iter(taken.filter(|name| self.identity.is_of(name, &rule.maker)));
-            rule.volumes.iter().any(|named| named == volume)
-                && (taken.is_empty() || !taken.iter().all(|name| self.identity.is_unrelated(name)))
+            taken.is_empty() || !taken.iter().all(|name| self.identity.is_unrelated(name))
         };
         Ok(Some(rules.filter(applies).collect()))
     }
@@ -178,6 +201,10 @@ impl Run<'_> {
                     if !is_still_surplus(&catalog, &volume, (&id, &new), now_unix_ms()) {
                         plan.surplus.expired_before = None;
                         continue;
+                    }
+                    let brought = catalog.find(&volume, &id).map(|point| point.ties.brought.clone());
+                    for overlay in brought.iter().flatten().filter(|overlay| **overlay != volume) {
+                        delete_if_unneeded(&repository, overlay, &id)?;
                     }
                     catalog.delete(&repository, &volume, &id)?;
                     done.surplus.points.push(id);

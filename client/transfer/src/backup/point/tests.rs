@@ -25,6 +25,9 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         tree_part: None,
         seal: None,
         maker: None,
+        backing: None,
+        missing: None,
+        ties: Ties::default(),
     }
 }
 

@@ -2,8 +2,8 @@ use std::collections::HashMap;
 
 use xsan_control_core::state::command::{AddNvmeHost, ExportVolume, ReportNvme};
 use xsan_control_core::state::command::{
-    Attach, Command, EndLockClaim, EndOpen, EndScrubs, GroupChange, LeaveNode, NewVolume, Open, SetAccess,
-    SetMaintenance, SettingsChange,
+    Attach, Command, EndLockClaim, EndOpen, EndScrubs, GroupChange, LeaveNode, NewVolume, Open, ServePool,
+    SetAccess, SetMaintenance, SettingsChange,
 };
 use xsan_control_core::state::scrub::ScrubEnd;
 use xsan_control_core::state::{ClusterState, Departure};
@@ -640,7 +640,7 @@ fn mirrors_and_schedules_that_need_an_operator_are_reported() {
         found(&ClusterState::from_image(image).expect("its volume exists"), answers(3, &[]))
     };
     assert_eq!(with_mirror(|_| {}), []);
-    let cases: [(&str, Change); 7] = [
+    let cases: [(&str, Change); 8] = [
         ("MIRROR_DIVERGED", |mirror| mirror.set_role(Diverged)),
         ("MIRROR_NO_PRIMARY", |mirror| mirror.set_role(Demoted)),
         ("MIRROR_LATE", |mirror| (mirror.points, mirror.created_unix_ms) = (Vec::new(), 1)),
@@ -648,10 +648,34 @@ fn mirrors_and_schedules_that_need_an_operator_are_reported() {
         ("MIRROR_DAMAGED", |mirror| mirror.points[0].is_damaged = true),
         ("MIRROR_PAUSED", |mirror| mirror.settings.get_or_insert_default().is_paused = true),
         ("MIRROR_LEFTOVERS", |mirror| mirror.members[0].has_left = true),
+        ("COPY_INCOMPLETE", |mirror| {
+            mirror.members[0].backing = Some(proto::Backing { path: "base".into(), file: "pool/base".into() })
+        }),
     ];
     for (code, change) in cases {
         assert_eq!(with_mirror(change), pairs(&[(code, "mirror db")]));
     }
+
+    let mut with_file = state(3, 3);
+    with_file.apply(&Command::ServePool(ServePool { volume: 1, pool: "vms".into() }));
+    with_file.apply(&Command::CreateVolume(
+        NewVolume { size_bytes: 1 << 20, request: 99, ..sample::new_volume("vms/own", 3) }.into(),
+    ));
+    let own_files = vec![with_file.map().volume_named("vms/own").expect("it was created").id.0];
+    let mut promoted = proto::Mirror {
+        number: 1,
+        name: "db".into(),
+        settings: Some(proto::MirrorSettings { late_after_ms: DAY_MS, ..Default::default() }),
+        created_unix_ms: NOW_UNIX_MS,
+        promoted_unix_ms: NOW_UNIX_MS,
+        pools: vec!["vms".into()],
+        own_files,
+        ..Default::default()
+    };
+    promoted.set_role(Primary);
+    let image = proto::StateImage { mirrors: vec![promoted], ..with_file.image() };
+    let all = found(&ClusterState::from_image(image).expect("its file exists"), answers(3, &[]));
+    assert!(all.contains(&("MIRROR_OUTSIDERS".into(), "mirror db".into())), "{all:?}");
 
     let plan =
         Some(proto::BackupPlan { name: "nightly".into(), late_after_ms: DAY_MS, ..Default::default() });

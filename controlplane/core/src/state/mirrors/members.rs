@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 
 use xsan_formats::checksum::crc64;
 use xsan_formats::ids::VolumeId;
-use xsan_formats::limits::{GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX};
+use xsan_formats::limits::{
+    GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX, NAME_BYTES_MAX,
+};
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::mirror_command::Add;
 use xsan_formats::proto::{
@@ -16,6 +18,7 @@ use xsan_formats::proto::{
 
 use super::{Edit, Result, check_idle, check_role, refused};
 use crate::state::error::StateError;
+use crate::state::uses::Intent;
 use crate::state::{ClusterState, Touched};
 
 pub(super) fn volumes_of(member: &MirrorMember) -> impl Iterator<Item = VolumeId> {
@@ -94,7 +97,9 @@ impl ClusterState {
                     object: format!("libvirt pool {pool}"),
                     mirror: other.name.clone(),
                 });
-            } else if !edit.mirror.pools.contains(&pool) {
+            }
+            edit.mirror.own_files.retain(|own| self.pool_files(&pool).all(|file| file.id.0 != *own));
+            if !edit.mirror.pools.contains(&pool) {
                 edit.mirror.pools.push(pool);
             }
         }
@@ -124,7 +129,8 @@ impl ClusterState {
 
     /// Adds the files of the mirror's pools that it lacks. An import must have ended first.
     pub(super) fn add_new_files(&mut self, edit: &mut Edit) -> Result {
-        let known = BTreeSet::from_iter(present_volumes(&edit.mirror));
+        let own = edit.mirror.own_files.iter().copied().map(VolumeId);
+        let known = BTreeSet::from_iter(present_volumes(&edit.mirror).into_iter().chain(own));
         let files = edit.mirror.pools.iter().flat_map(|pool| self.pool_files(pool)).map(|file| file.id);
         for id in Vec::from_iter(files.filter(|id| !known.contains(id) && self.tasks.writing(*id).is_none()))
         {
@@ -143,8 +149,8 @@ impl ClusterState {
         }
         let id = crc64([edit.command.request, first.0.into()].map(u64::to_le_bytes).as_flattened());
         let mut member = MirrorMember { id, kind: kind.into(), volumes, ..MirrorMember::default() };
-        self.check_not_mirrored(first, self.describe_member(&member))?;
-        self.check_no_task(&self.map.volumes[&first])?;
+        self.admit(&self.map.volumes[&first], Intent::Mirror)?;
+        mirror.own_files.retain(|own| *own != first.0);
         member.accepted_losses = self.losses_of(&member);
         volumes_of(&member).for_each(|volume| self.mark_mirrored(volume, mirror.number, edit.touched));
         mirror.members.push(member);
@@ -198,15 +204,7 @@ impl ClusterState {
     pub(in crate::state) fn delete_mirrored_file(&mut self, id: VolumeId, touched: &mut Touched) -> Result {
         let mut mirror = self.mirror_of(id).expect("the caller has found it").clone();
         check_idle(&mirror)?;
-        let file = self.changeable(id)?;
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.snapshots_of(id).partition(|one| self.mirror_of(one.id).is_some());
-        if !others.is_empty() {
-            let snapshots = others.iter().map(|one| one.name.clone()).collect();
-            return Err(StateError::HasSnapshots { name: file.name.clone(), snapshots });
-        }
-        own.iter().try_for_each(|one| self.check_unused(one).and_then(|()| self.check_not_held(one, 0)))?;
-        own.iter().try_for_each(|one| self.check_no_running_task(one))?;
+        self.snapshots_of(id).try_for_each(|point| self.admit(point, Intent::DeleteFileOfPoint))?;
         let member = mirror.members.iter_mut().find(|member| member.volumes == [id.0]).expect("it is marked");
         (member.has_left, member.is_deleted) = (true, true);
         self.outdate_clients(id, touched);
@@ -215,6 +213,21 @@ impl ClusterState {
         self.set_name(id, &name, touched);
         self.save_mirror(mirror, touched);
         Ok(())
+    }
+
+    /// Renames the files that a standby keeps although the primary has deleted them. They would fill their pools.
+    pub(super) fn move_leftovers_out(&mut self, edit: &mut Edit) {
+        if !self.keeps_whole() || edit.mirror.role() != MirrorRole::Standby {
+            return;
+        }
+        for id in edit.mirror.members.iter().filter(|member| member.has_left).flat_map(volumes_of) {
+            let name = &self.map.volumes[&id].name;
+            if name.contains('/') {
+                let plain = |c: char| if c.is_ascii_alphanumeric() || "_-".contains(c) { c } else { '.' };
+                let start = String::from_iter(name.chars().map(plain).take(NAME_BYTES_MAX - 16));
+                self.set_name(id, &self.free_name(&format!("{start}.left")), edit.touched);
+            }
+        }
     }
 
     /// `start`, or a name like it that no volume has.
@@ -271,11 +284,10 @@ impl ClusterState {
         volumes_of(&member).for_each(|volume| self.mark_mirrored(volume, 0, touched));
         self.set_standby(&member, false, touched);
         let first = VolumeId(member.volumes[0]);
-        let is_free = |state: &Self| {
-            state.snapshots_of(first).next().is_none()
-                && state.check_not_held(&state.map.volumes[&first], 0).is_ok()
-        };
-        if member.is_deleted && is_free(self) && self.map.volumes[&first].frozen.is_none() {
+        if member.is_deleted
+            && self.snapshots_of(first).next().is_none()
+            && self.admit(&self.map.volumes[&first], Intent::Release).is_ok()
+        {
             self.remove_volume(first, touched);
         }
     }

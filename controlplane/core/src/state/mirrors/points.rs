@@ -19,6 +19,7 @@ use super::{Edit, Result, busy, check_idle, refused};
 use crate::schedule;
 use crate::state::command::NewSnapshots;
 use crate::state::error::StateError;
+use crate::state::uses::Intent;
 use crate::state::{ClusterState, Touched};
 
 /// Begins the names of the points that are sent.
@@ -55,7 +56,8 @@ fn is_protected(mirror: &Mirror, index: usize, unix_ms: u64) -> bool {
     point.is_pinned && keep_for_ms > 0 && end.is_none_or(|end| unix_ms < end.arrived_unix_ms + keep_for_ms)
 }
 
-fn is_expired(mirror: &Mirror, index: usize, unix_ms: u64) -> bool {
+/// `bases`: the points on which a silent peer may still build. `None`: all of them.
+fn is_expired(mirror: &Mirror, index: usize, unix_ms: u64, bases: Option<[u64; 3]>) -> bool {
     let (point, later) = (&mirror.points[index], &mirror.points[index + 1..]);
     let is_old = match mirror.role() {
         // After a rejoin, the peer may lack all later points of earlier terms.
@@ -66,7 +68,10 @@ fn is_expired(mirror: &Mirror, index: usize, unix_ms: u64) -> bool {
         MirrorRole::Primary if Mutation::BaseDropped.is_on() => !later.is_empty(),
         // The points of earlier terms are the way back from a bad failover.
         MirrorRole::Primary => {
-            later.iter().any(|one| one.id() == mirror.confirmed && one.content().term == mirror.term)
+            let is_needless = point.is_received && bases.is_some_and(|bases| !bases.contains(&point.id()));
+            later
+                .iter()
+                .any(|one| one.id() == mirror.confirmed && (is_needless || one.content().term == mirror.term))
                 && (!point.is_received || unix_ms >= point.arrived_unix_ms + mirror.settings().keep_for_ms)
         }
         MirrorRole::Demoted | MirrorRole::Diverged => false,
@@ -102,18 +107,18 @@ impl ClusterState {
 
     /// Whether a client, a clone or a task needs a snapshot of the copy.
     pub(super) fn is_used(&self, copy: &MemberCopy) -> bool {
-        snapshots(copy).map(|id| &self.map.volumes[&id]).any(|snapshot| {
-            !snapshot.attached_nodes.is_empty()
-                || self.check_unused(snapshot).is_err()
-                || self.check_not_held(snapshot, 0).is_err()
-                || self.check_no_running_task(snapshot).is_err()
-        })
+        snapshots(copy).any(|id| self.admit(&self.map.volumes[&id], Intent::Expire).is_err())
     }
 
     /// The oldest point that may be deleted now.
     pub(super) fn expired_point(&self, mirror: &Mirror, unix_ms: u64) -> Option<u64> {
+        let bases = self.keeps_whole().then(|| {
+            let ids = [self.common_point(mirror), mirror.history().rfind(|point| point.is_received)];
+            let [common, received] = ids.map(|point| point.map_or(0, MirrorPoint::id));
+            [common, received, mirror.promoted_from]
+        });
         let expired =
-            mirror.points.iter().enumerate().filter(|(index, _)| is_expired(mirror, *index, unix_ms));
+            mirror.points.iter().enumerate().filter(|(index, _)| is_expired(mirror, *index, unix_ms, bases));
         let mut unused = expired.filter(|(_, point)| !point.copies.iter().any(|copy| self.is_used(copy)));
         unused.next().map(|(_, point)| point.id())
     }
@@ -351,6 +356,6 @@ impl ClusterState {
             && last_pinned.is_none_or(|last| point.arrived_unix_ms >= last.arrived_unix_ms + gap_ms);
         mirror.transfer = None;
         mirror.members.iter_mut().for_each(|member| member.is_partial = false);
-        self.follow_content(mirror, point.content(), touched);
+        self.follow_content(mirror, point.content(), false, touched);
     }
 }

@@ -12,6 +12,7 @@ use super::{Edit, Result, busy, refused};
 use crate::state::ClusterState;
 use crate::state::command::{CloneSnapshot, DeleteVolume};
 use crate::state::error::StateError;
+use crate::state::uses::Intent;
 
 const ENDING: &str = "-test";
 
@@ -63,10 +64,16 @@ impl ClusterState {
         let mut name = format!("{}{ENDING}", item.name);
         if let Some(((pool, file), like)) = item.name.split_once('/').zip(item.pool.clone()) {
             let pool = format!("{pool}{ENDING}");
-            if self.pool_parent(&pool).is_none() {
-                let like = PoolOfFile { parent: pool.clone(), overcommit_percent: Some(0), ..like };
-                self.provide_pool(edit, &pool, &like, item)?;
-                made.extend(self.pool_parent(&pool).map(|parent| parent.id.0));
+            match self.pool_parent(&pool) {
+                Some(parent) if self.keeps_whole() && !made.contains(&parent.id.0) => {
+                    return Err(StateError::PoolExists { pool, parent: parent.name.clone() });
+                }
+                Some(_) => {}
+                None => {
+                    let like = PoolOfFile { parent: pool.clone(), overcommit_percent: Some(0), ..like };
+                    self.provide_pool(edit, &pool, &like, item)?;
+                    made.extend(self.pool_parent(&pool).map(|parent| parent.id.0));
+                }
             }
             name = format!("{pool}/{file}");
         }
@@ -130,7 +137,7 @@ impl ClusterState {
                     self.remove_file_system(&remove, edit.touched)?;
                 }
                 Some(index) => {
-                    self.check_not_mirrored(id, self.catalog.stores[index].describe())?;
+                    self.admit_store(&self.catalog.stores[index], Intent::DeleteStore)?;
                     self.remove_store_with_buckets(index, edit.touched);
                 }
                 None if self.map.volumes.get(&id).is_some() => {

@@ -17,6 +17,7 @@ use xsan_formats::proto::{Mirror, MirrorPoint, MirrorRole, MirrorSummary};
 use super::members::volumes_of;
 use super::{Edit, Result, busy, check_idle, check_role, refused};
 use crate::state::ClusterState;
+use crate::state::uses::Intent;
 
 /// Begins the name of the snapshots that a rejoin takes.
 const DIVERGED_PREFIX: &str = "diverged-";
@@ -37,11 +38,8 @@ impl ClusterState {
 
     /// Refuses to stop a site whose volumes a guest, an NVMe host or a task uses.
     pub fn check_no_guests(&self, mirror: &Mirror) -> Result {
-        for volume in mirror.members.iter().flat_map(volumes_of).map(|id| &self.map.volumes[&id]) {
-            self.check_not_held(volume, 0)?;
-            self.tasks.writing(volume.id).map_or(Ok(()), |task| Err(self.refused_by(task, volume)))?;
-        }
-        Ok(())
+        let mut volumes = mirror.members.iter().flat_map(volumes_of);
+        volumes.try_for_each(|id| self.admit(&self.map.volumes[&id], Intent::StopSite))
     }
 
     /// Fences all clients for good. Their caches will not fit the content that the volumes have when they serve again.
@@ -158,7 +156,7 @@ impl ClusterState {
                 self.return_to(snapshot, edit.touched)?;
             }
         }
-        self.follow_content(&mut edit.mirror, point.content(), edit.touched);
+        self.follow_content(&mut edit.mirror, point.content(), self.keeps_whole(), edit.touched);
         let mirror = &mut edit.mirror;
         mirror.promoted_from = id;
         let newest = mirror.history().next_back().map_or(0, MirrorPoint::id);
@@ -167,6 +165,7 @@ impl ClusterState {
     }
 
     fn become_primary(&mut self, edit: &mut Edit, term: u64) {
+        self.move_leftovers_out(edit);
         let mirror = &mut edit.mirror;
         if mirror.role() == MirrorRole::Standby {
             // An intruder may have taken them out, and then their older snapshots are the only good ones.
@@ -174,6 +173,12 @@ impl ClusterState {
                 Vec::from_iter(mirror.members.iter().filter(|member| member.has_left).map(|member| member.id))
             {
                 self.release_keeping(mirror, id, |_| true, edit.touched);
+            }
+            if self.keeps_whole() {
+                let files = mirror.pools.iter().flat_map(|pool| self.pool_files(pool));
+                let own = files.filter(|file| self.volumes[&file.id].mirror != mirror.number);
+                mirror.own_files = own.map(|file| file.id.0).collect();
+                mirror.promoted_unix_ms = edit.command.unix_ms;
             }
             self.accept_losses_of(mirror);
             mirror.settings.get_or_insert_default().is_paused = false;

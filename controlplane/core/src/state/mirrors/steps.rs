@@ -90,7 +90,14 @@ impl ClusterState {
             let is_old = newest
                 .filter(|point| point.content().term == mirror.term)
                 .is_none_or(|point| unix_ms.abs_diff(point.arrived_unix_ms) >= mirror.settings().every_ms);
-            is_ready && mirror.link_problem.is_empty() && !mirror.is_paused() && (is_old || mirror.is_due)
+            // The standby had the newest point, and has lost pages since.
+            let is_lost = newest
+                .is_some_and(|point| point.id() == mirror.confirmed && point.content().term == mirror.term)
+                && seen.is_some_and(|seen| seen.points.is_empty());
+            is_ready
+                && mirror.link_problem.is_empty()
+                && !mirror.is_paused()
+                && (is_old || is_lost || mirror.is_due)
         };
         // A site that was restored from a saved state has lower sequences than its peer.
         is_due.then(|| mirror.order().1.max(seen.map_or(0, |seen| seen.newest_sequence)) + 1)

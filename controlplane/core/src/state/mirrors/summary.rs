@@ -116,7 +116,10 @@ impl ClusterState {
             percent: mirror.transfer.as_ref().map_or(0, |transfer| transfer.percent()),
             // A standby that cannot ask gets no points, even if the primary reaches it.
             problem: match mirror.own_problem() {
-                "" if mirror.role() == MirrorRole::Standby => mirror.link_problem.clone(),
+                "" if mirror.role() == MirrorRole::Standby && !mirror.link_problem.is_empty() => {
+                    mirror.link_problem.clone()
+                }
+                "" => self.standby_problem(mirror).unwrap_or_default(),
                 own => own.to_owned(),
             },
         }

@@ -284,3 +284,47 @@ fn the_primary_learns_that_the_standby_cannot_reach_it() {
     assert_eq!(pair.step(1, Step::SetLinkProblem("no answer".into())), None);
     assert_eq!(pair.sites[1].summary(pair.mirror(1)).problem, "no answer");
 }
+
+/// Regression: the mirror stayed `ok`, and each new point inherited the lost page.
+#[test]
+fn a_standby_that_loses_pages_during_a_transfer_gets_all_data_again() {
+    let mut pair = Pair::new();
+    pair.settle();
+    pair.is_readable = false;
+    pair.send_point(MINUTE_MS);
+    assert_ne!(pair.mirror(1).transfer.as_ref().expect("it cannot end").base, 0);
+    let volume = pair.sites[1].map().volume_named("db").expect("it has arrived").clone();
+    let group = pair.sites[1].map().pools[&volume.pool].groups().next().expect("a group").0;
+    let blocks = vec![xsan_formats::proto::LostPages { lineage: volume.lineage.0, ..Default::default() }];
+    let groups = vec![xsan_formats::proto::GroupDamage { group, blocks }];
+    pair.apply(1, &Command::RecordDamage(crate::state::command::RecordDamage { groups }));
+    assert!(pair.sites[1].summary(pair.mirror(1)).problem.contains("damaged"));
+    pair.settle();
+    assert_eq!(pair.mirror(1).transfer.as_ref().expect("it begins again").base, 0);
+    pair.is_readable = true;
+    pair.settle();
+    let usable = pair.sites[1].usable_points(pair.mirror(1)).count();
+    assert_eq!((usable, pair.sites[1].standby_problem(pair.mirror(1))), (1, None));
+}
+
+#[test]
+fn after_a_failover_the_creator_decides_about_the_store_of_a_bucket() {
+    let add = |name: &str, creator: &str, created_unix_ms| {
+        let Command::AddBucket(mut add) = sample::add_bucket(name, "", "") else { unreachable!() };
+        (add.bucket.get_or_insert_default().creator, add.created_unix_ms) = (creator.into(), created_unix_ms);
+        Command::AddBucket(add)
+    };
+    let mut pair = Pair::new();
+    assert_eq!([pair.apply(0, &add("shop", "app", 1)), pair.apply(1, &add("local", "other", 1))], [None; 2]);
+    pair.settle();
+    assert_eq!((pair.step(0, Step::Demote(false)), pair.step(1, Step::AwaitPromotion(true))), (None, None));
+    pair.settle();
+    for (name, creator) in [("orders", "app"), ("logs", "other")] {
+        assert_eq!(pair.apply(1, &add(name, creator, pair.unix_ms)), None);
+    }
+    assert_eq!(pair.sites[1].mirror_outsiders(pair.mirror(1)), ["bucket logs of store default"]);
+    pair.unix_ms += HOUR_MS;
+    pair.settle();
+    let has = |name| pair.sites[0].catalog().bucket(name).is_some();
+    assert_eq!([has("orders"), has("logs")], [true, false]);
+}

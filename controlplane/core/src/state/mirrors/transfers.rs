@@ -10,8 +10,8 @@ use xsan_formats::mirrors::MIRROR_OWNER;
 use xsan_formats::mutation::Mutation;
 use xsan_formats::objects::describe_volume;
 use xsan_formats::proto::{
-    LocatePointReply, Mirror, MirrorMember, MirrorPoint, MirrorRole, MirrorTransfer, ReadPointRequest,
-    TransferOrder, TransferReport, Verification, Worker, transfer_order,
+    Backing, LocatePointReply, MemberKind, Mirror, MirrorMember, MirrorPoint, MirrorRole, MirrorTransfer,
+    ReadPointRequest, TransferOrder, TransferReport, Verification, Worker, transfer_order,
 };
 
 use super::members::volumes_of;
@@ -22,10 +22,10 @@ use crate::state::{ClusterState, Touched};
 /// A verification, or the transfer of a point of an earlier term, ends after this many failures.
 const DOUBTFUL_ATTEMPTS: u32 = 3;
 
-/// Whether the snapshots of a transfer may be taken.
+/// Whether a transfer may end: with its snapshots, or without if it is void.
 pub(super) fn is_ready(transfer: &MirrorTransfer) -> bool {
     let is_early = Mutation::PointHalfVisible.is_on() && transfer.place.is_some_and(|place| place.index > 0);
-    !transfer.is_verification && (transfer.is_complete() || is_early)
+    transfer.is_void || !transfer.is_verification && (transfer.is_complete() || is_early)
 }
 
 impl ClusterState {
@@ -136,7 +136,17 @@ impl ClusterState {
         (transfer.place, transfer.problem) = (Some(place), String::new());
         transfer.sent_bytes = transfer.sent_bytes.saturating_add(report.sent_bytes);
         transfer.differing.extend(place.index.checked_sub(1).filter(|_| report.differs));
-        if transfer.is_complete() {
+        let (content, is_complete) = (transfer.content(), transfer.is_complete());
+        if let Some(Backing { path, file }) = report.backing.as_ref().filter(|_| self.keeps_whole())
+            && let Some((item, _)) =
+                place.index.checked_sub(1).and_then(|at| content.parts().nth(at as usize))
+        {
+            let (id, new) =
+                (content.items[item].member, Backing { path: bounded(path), file: bounded(file) });
+            let members = edit.mirror.members.iter_mut().filter(|member| member.id == id);
+            members.for_each(|member| member.backing = Some(new.clone()).filter(|_| !path.is_empty()));
+        }
+        if is_complete {
             self.fence_worker(edit);
             self.maybe_end_verification(edit);
         }
@@ -166,6 +176,9 @@ impl ClusterState {
             .clone()
             .filter(|transfer| is_ready(transfer) && edit.mirror.taking.is_none());
         let Some(transfer) = ready else { return Ok(()) };
+        if transfer.is_void {
+            return self.abandon_transfer(edit);
+        }
         self.fence_worker(edit);
         for item in &transfer.content().items {
             for id in edit.mirror.member(item.member).into_iter().flat_map(volumes_of) {
@@ -237,7 +250,9 @@ impl ClusterState {
         let (content, base) = (transfer.content(), mirror.point(transfer.base));
         let volume = |(index, part): (usize, usize)| {
             let item = &content.items[index];
-            let own = &self.map.volumes[&VolumeId(mirror.member(item.member)?.volumes[part])].name;
+            let member = mirror.member(item.member)?;
+            let own = &self.map.volumes[&VolumeId(member.volumes[part])].name;
+            let may_be_overlay = item.kind() == MemberKind::Volume && own.contains('/');
             let export = match transfer.owner() {
                 Some(owner) => format!("{own}~{owner}"),
                 None => format!("{own}@{}~{MIRROR_OWNER}", content.name),
@@ -256,6 +271,8 @@ impl ClusterState {
                 export,
                 size_bytes: item.size_bytes,
                 label: describe_volume(own),
+                backing: (may_be_overlay && self.keeps_whole() && !transfer.is_verification)
+                    .then(|| member.backing.clone().unwrap_or_default()),
             })
         };
         Some(TransferOrder {

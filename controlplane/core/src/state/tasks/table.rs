@@ -52,12 +52,12 @@ impl Tasks {
     }
 
     /// Like `writing`, unless the present command acts for that task.
-    pub(super) fn other_writing(&self, volume: VolumeId) -> Option<&Task> {
+    pub(in crate::state) fn other_writing(&self, volume: VolumeId) -> Option<&Task> {
         self.writing(volume).filter(|task| Some(task.number) != self.acting)
     }
 
     /// A running task that needs a volume or snapshot, and for which the present command does not act.
-    pub(super) fn other_needing(&self, volume: VolumeId) -> Option<&Task> {
+    pub(in crate::state) fn other_needing(&self, volume: VolumeId) -> Option<&Task> {
         self.all.iter().find(|task| {
             let id = &volume.0;
             let is_named =

@@ -6,6 +6,12 @@ import { duration, interval, latency, list, time } from '../format.js';
 import { table } from '../lists.js';
 import { badge, copyable, heading, meter, note, section, title } from '../widgets.js';
 
+/** @param {Backup} schedule */
+function sources({ volumes, pools, prefixes, all }) {
+  const starts = [...pools.map((pool) => `${pool}/`), ...prefixes, ...(all ? [''] : [])];
+  return [...volumes, ...starts.map((start) => `${start}*`)];
+}
+
 /** @param {Periodic} row */
 const state = ({ state, problem }) => [badge(state), problem && note(problem)];
 /** @type {Field} */
@@ -92,7 +98,7 @@ export const backups = () => ({
         [
           ['Schedule', (row) => row.name],
           ['State', state, 'long'],
-          ['Saves', (row) => list(row.volumes), 'long'],
+          ['Saves', (row) => list(sources(row)), 'long'],
           ['Repository', (row) => row.repository, 'long'],
           ['Every', (row) => interval(row.every_ms)],
           ['Last backup', (row) => (row.point ? `${duration(row.age_ms)} ago` : 'none')],

@@ -1,0 +1,93 @@
+//! Overlays: files of pools in the format qcow2 that need a backing file.
+//!
+//! A guest can write any header to a raw disk. So a name from here may select a further volume, but never a file of a host.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use xsan_client::Readable;
+use xsan_protocol::units::SECTOR_SIZE;
+
+use crate::error::TransferError;
+use crate::job::unblocked;
+
+const SECTOR: u64 = SECTOR_SIZE as u64;
+/// The limit of QEMU.
+const NAME_BYTES_MAX: u64 = 1023;
+/// A path may lead into a mount that hangs.
+const PATH_WAIT: Duration = Duration::from_secs(20);
+
+/// The other file that an image needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    Backing(String),
+    /// It has only the tables, and another file has the data.
+    DataFile,
+}
+
+/// The offset and the length of the backing file's name. `None`: the image is no qcow2, or has none.
+fn name_in(head: &[u8]) -> Option<(u64, u64)> {
+    let offset = u64::from_be_bytes(*head.strip_prefix(b"QFI\xfb")?.get(4..)?.first_chunk()?);
+    let length = u64::from(u32::from_be_bytes(*head.get(16..)?.first_chunk()?));
+    (offset != 0 && (1..=NAME_BYTES_MAX).contains(&length)).then_some((offset, length))
+}
+
+/// Whether the header of a qcow2 image names a data file.
+pub fn has_data_file(head: &[u8]) -> bool {
+    head.len() >= 80 && head[7] >= 3 && head[79] & 4 != 0
+}
+
+/// Reads the header of a volume.
+pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, TransferError> {
+    if disk.size_bytes() == 0 {
+        return Ok(None);
+    }
+    let head = disk.read(0, SECTOR as usize).await?;
+    if head.starts_with(b"QFI\xfb") && has_data_file(&head) {
+        return Ok(Some(Need::DataFile));
+    }
+    let is_inside = |(offset, length): &(u64, u64)| offset.saturating_add(*length) <= disk.size_bytes();
+    let Some((offset, length)) = name_in(&head).filter(is_inside) else { return Ok(None) };
+    let (start, end) = (offset - offset % SECTOR, (offset + length).next_multiple_of(SECTOR));
+    let sectors = disk.read(start, (end - start) as usize).await?;
+    let name = &sectors[(offset - start) as usize..][..length as usize];
+    Ok(Some(Need::Backing(String::from_utf8_lossy(name).into_owned())))
+}
+
+/// The name that the backing file of the volume `above` has, if it is in a pool.
+pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
+    let (above, path) = (above.to_owned(), path.to_owned());
+    tokio::time::timeout(PATH_WAIT, unblocked(move || pool_file(&above, &path))).await.ok()?
+}
+
+/// Like [`find_in_pools`], but it blocks.
+pub fn pool_file(above: &str, path: &str) -> Option<String> {
+    let whole = Some(Path::new(above).parent()?.join(path)).filter(|_| !is_ordinary_file(Path::new(path)))?;
+    Some(format!("{}/{}", whole.parent()?.file_name()?.to_str()?, whole.file_name()?.to_str()?))
+}
+
+/// Whether a file of this host lies outside of FUSE. Its directory may still have the name of a pool.
+fn is_ordinary_file(path: &Path) -> bool {
+    let Some(path) = path.canonicalize().ok().filter(|_| path.is_absolute()) else { return false };
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    !mounts.lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+        [_, directory, kind, ..] => {
+            kind.starts_with("fuse") && path.starts_with(directory.replace("\\040", " "))
+        }
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn absolute_and_relative_paths_name_files_of_pools() {
+        for path in ["/run/xsan/pools/p/base", "base", "./base", "../p/base"] {
+            assert_eq!(pool_file("p/top@s", path).as_deref(), Some("p/base"), "{path}");
+        }
+        assert_eq!(pool_file("p/top@s", "/base"), None);
+    }
+}

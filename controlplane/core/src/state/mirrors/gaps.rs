@@ -1,0 +1,183 @@
+//! Finds what a failover would lack although points arrive. `health`, the peer and a promotion report it.
+//!
+//! Nothing here changes the state.
+
+use std::collections::BTreeSet;
+
+use xsan_formats::ids::VolumeId;
+use xsan_formats::proto::{Backing, HoldMode, MemberKind, Mirror, MirrorMember, MirrorRole, StoreKind};
+
+use super::bounded;
+use super::incoming::is_placeholder;
+use super::members::present_volumes;
+use crate::state::ClusterState;
+
+impl ClusterState {
+    /// Why the newest point of a standby cannot take the place of the primary.
+    pub fn standby_problem(&self, mirror: &Mirror) -> Option<String> {
+        let point = mirror.history().next_back().filter(|_| mirror.role() == MirrorRole::Standby)?;
+        if !self.is_intact(point) {
+            return Some(
+                "the newest point of the standby is damaged; the next one copies all data".to_owned(),
+            );
+        }
+        let mut taken = Vec::new();
+        for item in point.content().items.iter().filter(|_| point.is_received) {
+            let Some(member) = mirror.member(item.member) else { continue };
+            let holder = self.map.volume_named(&item.name).filter(|_| item.kind() == MemberKind::Volume);
+            let foreign = holder.filter(|holder| self.volumes[&holder.id].mirror != mirror.number);
+            taken.extend(foreign.map(|volume| (format!("volume named {}", volume.name), "rename or delete")));
+            let store = self.store_of_member(member).map(|store| store.id);
+            let holders = item.buckets.iter().filter_map(|bucket| self.catalog.bucket(&bucket.name));
+            let foreign = holders.filter(|holder| Some(holder.store) != store);
+            taken.extend(foreign.map(|bucket| (format!("bucket named {}", bucket.name), "delete")));
+        }
+        let (taken, remedy) = taken.first()?;
+        Some(bounded(&format!(
+            "the standby has another {taken}, so its copy has a different name; {remedy} one of the two"
+        )))
+    }
+
+    /// Why a standby must not take over while the primary is well.
+    pub fn failover_problem(&self, mirror: &Mirror) -> Option<String> {
+        let damaged = mirror.members.iter().find(|member| !member.damage.is_empty() && !member.has_left);
+        let of_damage = damaged.filter(|_| mirror.role() == MirrorRole::Standby).map(|member| {
+            format!(
+                "{} has lost pages here; delete the damaged points with xsan-cli mirror forget, and run xsan-cli scrub start --deep",
+                self.describe_member(member)
+            )
+        });
+        self.standby_problem(mirror).or(of_damage)
+    }
+
+    /// Describes what the members of this site lack.
+    pub fn mirror_gaps(&self, mirror: &Mirror) -> Vec<String> {
+        match mirror.role() {
+            MirrorRole::Primary => self.gaps_of_primary(mirror),
+            MirrorRole::Standby => [self.baseless_overlays(mirror), self.plain_members(mirror)].concat(),
+            MirrorRole::Demoted | MirrorRole::Diverged => Vec::new(),
+        }
+    }
+
+    /// A guest can write any header to a raw disk, so such a file is only reported, and stops no failover.
+    fn baseless_overlays(&self, mirror: &Mirror) -> Vec<String> {
+        let describe = |member: &MirrorMember| {
+            let Backing { path, file } = member.backing.as_ref().filter(|_| !member.has_left)?;
+            (!file.is_empty() && self.map.volume_named(file).is_none()).then(|| {
+                let (name, path) = (self.member_name(member), path.escape_debug());
+                format!(
+                    "{name} needs the backing file {path}, which this site lacks; add it to the mirror at {}",
+                    mirror.peer
+                )
+            })
+        };
+        mirror.members.iter().filter_map(describe).collect()
+    }
+
+    /// The founder cannot tell whether an operator has encrypted a member during a failover, or the peer's policies have.
+    fn plain_members(&self, mirror: &Mirror) -> Vec<String> {
+        let is_chosen = self.peer(&mirror.peer).is_ok_and(|peer| !peer.policy.is_empty());
+        let items = mirror.history().next_back().into_iter().flat_map(|point| &point.content().items);
+        let members = items
+            .filter(|item| item.is_encrypted && !is_chosen)
+            .filter_map(|item| mirror.member(item.member));
+        let is_plain =
+            |id: u32| !self.map.pools[&self.destination(&self.map.volumes[&VolumeId(id)])].encrypted;
+        let describe = |member| {
+            let (member, peer) = (self.describe_member(member), &mirror.peer);
+            format!(
+                "{member} is encrypted at {peer}, but not here; change its policy, or accept that with xsan-cli peer set {peer} --policy"
+            )
+        };
+        members.filter(|member| is_plain(member.volumes[0])).map(describe).collect()
+    }
+
+    fn gaps_of_primary(&self, mirror: &Mirror) -> Vec<String> {
+        let (mut gaps, mut readers) = (Vec::new(), BTreeSet::new());
+        let mut writers = BTreeSet::new();
+        for volume in present_volumes(mirror).iter().map(|id| &self.map.volumes[id]) {
+            let pool = &volume.libvirt_pool;
+            if !pool.is_empty() && !mirror.pools.contains(pool) {
+                gaps.push(format!("it has the parent {}, but not the files of --pool {pool}", volume.name));
+            }
+            for hold in self.holds.valid(volume.id) {
+                match hold.mode() {
+                    HoldMode::Read => readers.insert((&hold.guest, &volume.name)),
+                    _ => writers.insert(&hold.guest),
+                };
+            }
+        }
+        // A mirror follows the disks of its own guests, and the new files of its pools.
+        let is_followed = |guest: &String, name: &str| {
+            mirror.guests.iter().any(|own| own.name == *guest)
+                || name.split_once('/').is_some_and(|(pool, _)| mirror.pools.iter().any(|own| own == pool))
+        };
+        let is_template = |name: &String| readers.iter().filter(|(_, other)| *other == name).count() > 1;
+        let readers = readers.iter().filter(|(guest, name)| {
+            !writers.contains(guest) && !is_followed(guest, name) && !is_template(name)
+        });
+        gaps.extend(readers.map(|(guest, name)| {
+            format!("guest {guest} only reads {name}, as below an overlay, and writes to no member; add --guest {guest}")
+        }));
+        let unnamed =
+            mirror.members.iter().filter(|member| is_placeholder(self.member_name(member), member.id));
+        gaps.extend(unnamed.map(|member| {
+            format!("{} has not got its name, which was taken; rename it", self.describe_member(member))
+        }));
+        gaps
+    }
+
+    /// The files and buckets of a promoted site that lie where the peer's would be mirrored.
+    pub fn mirror_outsiders(&self, mirror: &Mirror) -> Vec<String> {
+        if mirror.role() != MirrorRole::Primary || mirror.promoted_unix_ms == 0 {
+            return Vec::new();
+        }
+        let files = mirror.own_files.iter().filter_map(|id| self.map.volumes.get(&VolumeId(*id)));
+        let is_in_pool = |name: &str| mirror.pools.iter().any(|pool| name.starts_with(&format!("{pool}/")));
+        let files = files.filter(|file| is_in_pool(&file.name) && self.mirror_of(file.id).is_none());
+        let mut all = Vec::from_iter(files.map(|file| format!("file {}", file.name)));
+        for store in self.catalog.stores.iter().filter(|store| store.kind() == StoreKind::Objects) {
+            if !store.is_mirrored && self.stand_in(mirror, &store.name).is_some() {
+                let new = self
+                    .catalog
+                    .buckets_in(store.id)
+                    .filter(|one| one.created_unix_ms >= mirror.promoted_unix_ms);
+                all.extend(new.map(|bucket| format!("bucket {} of store {}", bucket.name, store.name)));
+            }
+        }
+        all
+    }
+
+    /// The limits of this site at which the members' writes would fail after a promotion.
+    pub fn failover_warnings(&self, mirror: &Mirror) -> Vec<String> {
+        let present = mirror.members.iter().filter(|member| !member.has_left);
+        let mut names = Vec::from_iter(present.clone().map(|member| self.member_name(member)));
+        let stores = present.filter_map(|member| self.store_of_member(member));
+        names.extend(stores.flat_map(|store| self.catalog.buckets_in(store.id)).map(|one| one.name.as_str()));
+        let mut all = Vec::from_iter(self.failover_problem(mirror));
+        all.extend(self.baseless_overlays(mirror).into_iter().take(10));
+        for quota in self.catalog.quotas.iter().filter(|quota| quota.is_full) {
+            if names.iter().any(|name| name.starts_with(&quota.prefix)) {
+                all.push(format!(
+                    "quota {} is used up here, so its writes fail; raise it with xsan-cli quota set",
+                    quota.prefix
+                ));
+            }
+        }
+        let left = mirror.members.iter().filter(|member| member.has_left);
+        let left = BTreeSet::from_iter(left.map(|member| VolumeId(member.volumes[0])));
+        for pool in BTreeSet::from_iter(names.iter().filter_map(|name| Some(name.split_once('/')?.0))) {
+            let files = self.pool_files(pool).filter(|file| !left.contains(&file.id));
+            let wanted = files.map(|file| file.size_bytes).fold(0, u64::saturating_add);
+            if let Some(parent) =
+                self.pool_parent(pool).filter(|one| wanted > self.pool_limit(one, one.size_bytes))
+            {
+                all.push(format!(
+                    "libvirt pool {pool} is full here, so no file can grow; resize volume {}",
+                    parent.name
+                ));
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,104 @@
+//! A standby that is called good can take over: it has all pages, its room, and the settings of its members.
+
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::ServePoolRequest;
+use xsan_tests::cluster::RESYNC_DEADLINE;
+use xsan_tests::faults::rot::{overwrite, wait_destaged};
+use xsan_tests::guests::pool::call;
+use xsan_tests::support::random::Random;
+use xsan_tests::support::wait::{Look, until};
+
+use super::{MIB, PAGE, assert_has, in_the_end, ok, refused, start};
+use crate::repositories::selections::create_overlay;
+
+/// Regression: the mirror stayed `ok`, new points inherited the hole, and a planned failover stopped the good site.
+#[test]
+fn a_standby_that_has_lost_a_page_is_not_promoted_and_repairs_itself() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    ok(a, "volume create --name vm --size 4MiB");
+    let content = a.fill(0, "vm", MIB, 1).unwrap();
+    ok(a, "mirror create vm vm --to site-b --every 1h");
+    sites.sync(0, "vm").unwrap();
+    ok(b, "mirror pause vm");
+    wait_destaged(b, "vm", 1).unwrap();
+    let is_meant = |page: &[u8]| page == &content[8 * PAGE..][..PAGE];
+    assert!(overwrite(&b.node(0).device_file(), is_meant, &mut Random::new(1)).unwrap() > 0);
+    ok(b, "scrub start --deep");
+    b.wait_finding("MIRROR_DAMAGED", "vm", true).unwrap();
+    a.wait_finding("MIRROR_FAILING", "vm", true).unwrap();
+    refused(b, "mirror promote vm", Code::MirrorRefused, "damaged");
+    assert_has(a, "vm", &content);
+
+    ok(b, "mirror resume vm");
+    b.wait_finding("MIRROR_DAMAGED", "vm", false).unwrap();
+    refused(b, "mirror promote vm", Code::MirrorRefused, "mirror forget");
+    let damaged = b.cli_json(&["mirror", "status", "vm"]).unwrap()["points"].take();
+    for point in damaged.as_array().unwrap().split_last().unwrap().1 {
+        in_the_end(b, &format!("mirror forget vm {} --yes", super::name(point)));
+    }
+    // The layer of a deleted point is freed in the background, and a scrub before that still finds the page.
+    let scrub = || {
+        let promoted = b.run("mirror promote vm");
+        b.run("scrub start --deep --volume vm")?;
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        Ok(promoted.map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+    };
+    until("a scrub without lost pages", RESYNC_DEADLINE, scrub).unwrap();
+    assert_has(b, "vm", &content);
+}
+
+/// Regression: the deleted file filled the pool, the points filled the quota, and `exclusive` was lost.
+#[test]
+fn a_promoted_site_has_the_room_and_the_access_that_the_primary_had() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    ok(a, "volume create --name parent --size 100MiB");
+    let serve = ServePoolRequest { volume: "parent".into(), pool: "vms".into() };
+    call(a, async |mut client| client.serve_pool(serve).await).unwrap();
+    ok(a, "volume create --name vms/old.img --size 60MiB");
+    ok(a, "volume create --name red-db --size 8MiB");
+    ok(a, "mirror create all parent red-db --to site-b --every 1h");
+    ok(b, "quota set red- --used 20MiB");
+    for round in 0..4 {
+        a.fill(0, "red-db", 8 * MIB, round).unwrap();
+        sites.sync(0, "all").unwrap();
+    }
+    in_the_end(a, "volume delete vms/old.img --yes");
+    in_the_end(a, "volume set red-db --access exclusive");
+    ok(a, "volume create --name vms/new.img --size 60MiB");
+    for site in [b, a] {
+        in_the_end(site, "mirror promote all");
+        ok(site, "volume create --name vms/more.img --size 40MiB");
+        in_the_end(site, "volume delete vms/more.img --yes");
+        assert_eq!(site.cli_json(&["volume", "info", "red-db"]).unwrap()["access"], "exclusive");
+        site.fill(0, "red-db", MIB, 9).unwrap();
+    }
+    assert!(ok(b, "volume list").contains("vms.old.img.left"));
+    let used = b.cli_json(&["quota", "list"]).unwrap()[0]["used_bytes"].as_u64();
+    assert!(used.is_some_and(|used| used <= 9 * MIB as u64), "{used:?}");
+}
+
+/// Regression: the mirror was ok, and the overlay could not be opened after the failover.
+#[test]
+fn an_overlay_without_its_backing_file_is_reported() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    for (volume, pool) in [("parent", "vms"), ("templates", "tpl")] {
+        ok(a, &format!("volume create --name {volume} --size 100MiB"));
+        let serve = ServePoolRequest { volume: volume.into(), pool: pool.into() };
+        call(a, async |mut client| client.serve_pool(serve).await).unwrap();
+    }
+    ok(a, "volume create --name tpl/gold --size 4MiB");
+    create_overlay(a, "vms/linked", "/run/xsan/pools/tpl/gold");
+    ok(a, "mirror create all --pool vms --to site-b --every 1h");
+    sites.sync(0, "all").unwrap();
+    b.wait_finding("COPY_INCOMPLETE", "all", true).unwrap();
+    let plan = b.cli(&["mirror", "promote", "all", "--dry-run"]).unwrap();
+    assert!(format!("{plan:?}").contains("needs the backing file"), "{plan:?}");
+
+    in_the_end(a, "mirror add all --pool tpl");
+    sites.sync(0, "all").unwrap();
+    b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
+    assert!(ok(b, "mirror test all").contains("qemu-img rebase"));
+}
