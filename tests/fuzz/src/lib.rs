@@ -14,5 +14,6 @@ pub mod corpus;
 pub mod history;
 pub mod measure;
 pub mod mutate;
+pub mod swarm;
 pub mod target;
 pub mod targets;
