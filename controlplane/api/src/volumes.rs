@@ -91,7 +91,7 @@ pub async fn list(context: &Context, prefix: &str) -> Result<proto::ListVolumesR
 }
 
 pub async fn get(context: &Context, name: String) -> Result<proto::VolumeStatus, ApiError> {
-    let id = context.volume_id(&name).await?;
+    let id = context.known_volume(&name).await?;
     let status =
         status::of_volumes(context, Wanted::One(id)).await.pop().ok_or(ApiError::VolumeNotFound { name })?;
     let state = context.handle.state();
