@@ -168,6 +168,10 @@ impl Model {
                 after.usable_points(mirror).all(|one| !self.damaged[site].contains(&one.id())),
             );
         }
+        // A point has arrived although one of its names was taken.
+        if after.standby_problem(mirror).is_some_and(|problem| problem.contains("the standby has another")) {
+            self.expect(Rule::NameStopsNoMirror, true);
+        }
         match (old.role(), mirror.role()) {
             (MirrorRole::Primary, MirrorRole::Demoted) => self.demoted = members(after, mirror),
             (MirrorRole::Standby, MirrorRole::Primary) => self.check_promoted(site, (before, after), command),
