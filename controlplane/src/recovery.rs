@@ -131,8 +131,9 @@ pub async fn run(
     let former = offline::former_cluster(&store, &settings.cluster).map_err(failed)?;
     // An earlier attempt has given the node another number, and its log does not have the recovery yet.
     let present = settings.cluster.founding;
-    settings.cluster =
-        former.filter(|former| !replayed.state.was_cluster(former.digest())).unwrap_or(settings.cluster);
+    settings.cluster = former
+        .filter(|former| !replayed.state.nodes().was_cluster(former.digest()))
+        .unwrap_or(settings.cluster);
     let is_repeated = settings.cluster.founding != present;
     let channels = Channels::new(&settings.cluster).with_trust(&open_trust(&settings, &machine)?.trust);
     if let Some(address) = join_address {

@@ -2,15 +2,14 @@
 //!
 //! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point. `packing` compresses and encrypts it.
-//! - `selection` finds the sources. `identity` decides whether a place has the right repository.
-//! - `prune` chooses the points that expire, with the periods of `calendar`.
+//! - `selection` finds the sources, also for `snapshots`. `identity` decides whether a place has the right repository.
+//! - `prune` chooses the points that expire.
 //! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
 //! - `files` and `buckets` have the formats of those, on top of `chunks`.
 //!
 //! `NAME:` means a file system wherever a volume can be named, and `NAME/` a bucket.
 
 mod buckets;
-mod calendar;
 mod chunks;
 mod create;
 mod delete;
@@ -24,6 +23,7 @@ mod repository;
 mod restore;
 pub(crate) mod s3;
 mod selection;
+mod snapshots;
 mod source;
 mod stored;
 
@@ -31,7 +31,6 @@ use std::time::SystemTime;
 
 pub use crate::error::backup::{BackupError, Damage, Loss, RepositoryError};
 pub use crate::saved::{PointInfo, SourceKind};
-pub use calendar::Calendar;
 pub use create::{
     Batch, CreateOptions, Deletions, Outcome, Plan, Planned, Saved, create, create_batch, plan, plan_batch,
 };
@@ -42,7 +41,9 @@ pub use repository::Place;
 pub use restore::{RestoreOptions, Restored, restore};
 pub use s3::{S3Keys, S3Settings};
 pub use selection::{Selection, Unsaved};
+pub use snapshots::take_snapshots;
 pub use source::find_source;
+pub use xsan_protocol::retention::Calendar;
 
 fn now_unix_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)

@@ -76,7 +76,7 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
 
 pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer {
     let plan = request.plan.clone().unwrap_or_default();
-    check(&*newest(context).await, &plan)?;
+    check(&*context.current().await?, &plan)?;
     commit(context, &plan.name, Step::Set(request)).await
 }
 

@@ -166,7 +166,7 @@ pub async fn list_keys(context: &Context) -> Result<proto::ListKeysReply, ApiErr
 }
 
 pub async fn delete_key(context: &Context, name: String) -> Result<proto::DeleteKeyReply, ApiError> {
-    let state = newest(context).await;
+    let state = context.current().await?;
     let key =
         state.catalog().keys.iter().find(|key| key.name == name).ok_or(ApiError::KeyNotFound { name })?;
     context.propose(Command::RemoveKey(RemoveKey { access_key: key.access_key.clone() })).await?;
@@ -206,7 +206,7 @@ pub async fn delete_webhook(
     context: &Context,
     request: proto::DeleteWebhookRequest,
 ) -> Result<proto::ListWebhooksReply, ApiError> {
-    if newest(context).await.catalog().webhook(&request.name).is_none() {
+    if context.current().await?.catalog().webhook(&request.name).is_none() {
         return Err(ApiError::Catalog { code: Code::NotFound, object: format!("webhook {}", request.name) });
     }
     context.propose(Command::RemoveWebhook(request)).await?;

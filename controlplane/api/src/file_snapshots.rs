@@ -13,6 +13,7 @@ use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::objects::file_system_of;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus};
+use xsan_trust::Caller;
 
 use super::buckets::newest;
 use super::error::ApiError;
@@ -26,11 +27,7 @@ use crate::observe::usage::Usage;
 use crate::snapshot::Taker;
 
 handlers! {
-    CreateFileSnapshot => |node, r, by| {
-        crate::quotas::admit_file_snapshot(node, &by.caller, &r.name)?;
-        let taker = Taker::of(node, &by.caller, std::slice::from_ref(&r.name));
-        create(node, r.name, taker).await
-    };
+    CreateFileSnapshot => |node, r, by| create(node, &by.caller, r.name).await;
     ListFileSnapshots => |node, r| list(node, r).await;
     DeleteFileSnapshot => |node, r| delete(node, &r.name, r.force).await;
     RollBackFileSystem => |node, r| roll_back(node, &r.name, r.force).await;
@@ -65,8 +62,13 @@ fn status(state: &ClusterState, snapshot: FileSnapshot, usage: &Usage) -> proto:
 }
 
 /// Takes a snapshot, and forces it to stable media.
-pub async fn create(context: &Context, name: String, taker: Taker) -> Result<proto::FileSnapshot, ApiError> {
-    let state = context.handle.state();
+pub async fn create(
+    context: &Context,
+    caller: &Caller,
+    name: String,
+) -> Result<proto::FileSnapshot, ApiError> {
+    crate::quotas::admit_file_snapshot(context, caller, &name)?;
+    let (taker, state) = (Taker::of(context, caller, std::slice::from_ref(&name)), context.handle.state());
     let data = state.file_system_for(&name).map(|store| &state.map().volumes[&VolumeId(store.data_volume)]);
     if is_scheduled_name(&name) && data.is_ok_and(|data| !state.schedule_of(data).is_empty()) {
         return Err(refused(StateError::SnapshotNameReserved { name }));
@@ -130,7 +132,7 @@ pub async fn list(
 }
 
 async fn find(context: &Context, name: &str) -> Result<KnownFileSnapshot, ApiError> {
-    Ok(newest(context).await.file_snapshot(name).map_err(refused)?.known())
+    Ok(context.current().await?.file_snapshot(name).map_err(refused)?.known())
 }
 
 pub async fn open(context: &Context, name: &str) -> Result<(), ApiError> {

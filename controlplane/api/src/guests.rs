@@ -185,7 +185,8 @@ pub async fn take_snapshots(
 ) -> Result<proto::SnapshotGuestReply, ApiError> {
     let proto::SnapshotGuestRequest { guest: guest_name, snapshot: name } = request;
     let guest = find_guest(&guest_name, true).await?;
-    let state = context.handle.state();
+    // A wait for the leader must not keep the guest frozen.
+    let state = context.current().await?;
     let uses = context.guests.paths().uses(state.map(), &guest);
     let names = snapshot_names(&state, &guest, &uses, &name);
     if names.is_empty() {

@@ -48,6 +48,7 @@ mod vhost;
 mod volumes;
 mod work;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, TryFutureExt};
@@ -120,6 +121,11 @@ impl Context {
         };
         let caught_up = tokio::time::timeout(LEADER_WAIT, Box::pin(caught_up)).await;
         caught_up.map_err(|_| ApiError::Raft(ProposeError::NoQuorum))
+    }
+
+    /// Like `catch_up`, and returns that state. Calls that change something decide by it.
+    async fn current(&self) -> Result<Arc<ClusterState>, ApiError> {
+        self.catch_up().await.map(|()| self.handle.state())
     }
 
     /// Returns the id of a volume that a call changes. It is not a snapshot.

@@ -65,7 +65,7 @@ pub async fn set_server(
 ) -> Result<proto::SetPoolServerReply, ApiError> {
     let state = context.handle.state();
     let (node, server) = (context.handle.node(), request.server);
-    let replaces = if request.replaces == 0 { state.pool_server(node) } else { request.replaces };
+    let replaces = if request.replaces == 0 { state.nodes().pool_server(node) } else { request.replaces };
     context.propose(Command::SetPoolServer(SetPoolServer { node: node.0, server, replaces })).await?;
     Ok(proto::SetPoolServerReply {})
 }

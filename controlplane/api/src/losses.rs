@@ -89,7 +89,7 @@ pub async fn accept(
     };
     context.handle.propose_and_apply(Command::AcceptLoss(accept)).await?;
     let is_own = |pages: &proto::LostPages| volumes.iter().any(|volume| volume.lineage.0 == pages.lineage);
-    let damaged = map.groups.keys().filter(|group| state.damage(**group).iter().any(is_own));
+    let damaged = map.groups.keys().filter(|group| state.histories().damage(**group).iter().any(is_own));
     let wish = Some(proto::ScrubWish { deep: true, unix_ms: unix_ms() });
     context
         .propose(Command::WishScrubs(WishScrubs { groups: damaged.map(|group| group.0).collect(), wish }))
@@ -127,10 +127,11 @@ fn damaged_ranges(survey: &Survey, volume: &Volume) -> Result<Vec<proto::ByteRan
             survey.serves(node.id) && stores.is_some_and(|data| data.stores.iter().all(|one| !one.failed));
         let learns = || {
             state.groups().any(|(_, group)| {
-                !state.damage(group.id).is_empty() && group.learners().any(|learner| learner.node == node.id)
+                !state.histories().damage(group.id).is_empty()
+                    && group.learners().any(|learner| learner.node == node.id)
             })
         };
-        state.departure(node.id) != Departure::Lost && (!is_whole || learns())
+        state.nodes().departure(node.id) != Departure::Lost && (!is_whole || learns())
     };
     let Some(awaited) = state.map().nodes.values().find(is_awaited) else { return Ok(ranges) };
     let message = format!(

@@ -64,7 +64,7 @@ impl Context {
             feature_level: state.feature_level().number(),
             encrypted_stores: encrypted.map(|store| store.id).collect(),
             quotas: self.quotas.grants(),
-            is_out_of_service: !has_lease || state.is_in_maintenance(self.handle.node()),
+            is_out_of_service: !has_lease || state.nodes().is_in_maintenance(self.handle.node()),
         })
     }
 

@@ -18,6 +18,7 @@ use xsan_control_core::state::command::{Command, Reply};
 use xsan_control_core::state::error::StateError;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::mirror_command::{Create, Step};
@@ -25,6 +26,7 @@ use xsan_protocol::proto::{self, Mirror, MirrorCommand, MirrorPoint, MirrorStatu
 
 use super::buckets::newest;
 use super::error::ApiError;
+use super::upgrade::check_level;
 use super::{Context, mounts};
 use crate::dispatch::handlers;
 use crate::observe::mirrors::status;
@@ -100,7 +102,7 @@ async fn commit_when_idle(
 }
 
 fn status_of(state: &ClusterState, name: &str) -> Result<MirrorStatus, ApiError> {
-    Ok(status(state, state.mirror(name)?, unix_ms()))
+    Ok(status(state, state.mirrors().named(name)?, unix_ms()))
 }
 
 /// Finds a point by its name, which may have that of a volume before it. An empty name means the newest usable one.
@@ -136,34 +138,57 @@ async fn check_unmounted(context: &Context, state: &ClusterState, volumes: Vec<u
     Ok(())
 }
 
+/// Refuses the options that the state ignores until the upgrade is finished.
+fn check_options(
+    context: &Context,
+    selection: Option<&proto::MirrorSelection>,
+    settings: Option<&proto::MirrorSettingsChange>,
+) -> Result<(), ApiError> {
+    let has_calendar =
+        settings.is_some_and(|one| one.keep_daily.or(one.keep_weekly).or(one.keep_monthly).is_some());
+    if has_calendar || selection.is_some_and(|one| one.patterns.is_some()) {
+        check_level(
+            &context.handle.state(),
+            FeatureLevel::WHOLE_COPIES,
+            "mirrors can select prefixes, and keep periods",
+        )?;
+    }
+    Ok(())
+}
+
 pub async fn create(
     context: &Context,
     request: proto::CreateMirrorRequest,
 ) -> Result<MirrorStatus, ApiError> {
     let proto::CreateMirrorRequest { name, peer, selection, settings } = request;
+    check_options(context, selection.as_ref(), settings.as_ref())?;
     let (members, left_out) = guests::expand(context, selection.unwrap_or_default()).await?;
-    let state = newest(context).await;
+    let state = context.current().await?;
     // A repeated command adds the members that are missing.
-    let state =
-        match state.mirror(&name).ok().filter(|old| old.peer == peer && old.is_founder && old.term == 1) {
-            Some(old) => {
-                // A refusal of the members must leave the settings alone.
-                try_step(context, &state, (old.id, old.term), Step::Add(members.clone()))?;
-                commit(context, (old.id, old.term), Step::Set(settings.unwrap_or_default())).await?;
-                commit(context, (old.id, old.term), Step::Add(members)).await?
-            }
-            None => {
-                let new = Create { name: name.clone(), peer, settings, members: Some(members) };
-                commit(context, (xsan_common::host::random::number(), 0), Step::Create(new)).await?
-            }
-        };
+    let state = match state
+        .mirrors()
+        .named(&name)
+        .ok()
+        .filter(|old| old.peer == peer && old.is_founder && old.term == 1)
+    {
+        Some(old) => {
+            // A refusal of the members must leave the settings alone.
+            try_step(context, &state, (old.id, old.term), Step::Add(members.clone()))?;
+            commit(context, (old.id, old.term), Step::Set(settings.unwrap_or_default())).await?;
+            commit(context, (old.id, old.term), Step::Add(members)).await?
+        }
+        None => {
+            let new = Create { name: name.clone(), peer, settings, members: Some(members) };
+            commit(context, (xsan_common::host::random::number(), 0), Step::Create(new)).await?
+        }
+    };
     Ok(MirrorStatus { left_out, ..status_of(&state, &name)? })
 }
 
 pub async fn list(context: &Context, name: &str) -> Result<proto::ListMirrorsReply, ApiError> {
     let state = newest(context).await;
     let mut mirrors = match name {
-        "" => state.mirrors().map(|mirror| status(&state, mirror, unix_ms())).collect(),
+        "" => state.mirrors().iter().map(|mirror| status(&state, mirror, unix_ms())).collect(),
         name => vec![status_of(&state, name)?],
     };
     mirrors.sort_by(|a, b| a.name.cmp(&b.name));
@@ -174,17 +199,20 @@ pub async fn change(
     context: &Context,
     request: proto::ChangeMirrorRequest,
 ) -> Result<MirrorStatus, ApiError> {
-    let (state, name, mut left_out) = (newest(context).await, request.name, Vec::new());
-    let mirror = state.mirror(&name)?;
+    let (state, name, mut left_out) = (context.current().await?, request.name, Vec::new());
+    let mirror = state.mirrors().named(&name)?;
     let invalid = || ApiError::Invalid { field: "change", object: format!("mirror {name}") };
     let step = match request.change.ok_or_else(invalid)? {
-        Change::Set(change) => Step::Set(change),
+        Change::Set(change) => check_options(context, None, Some(&change)).map(|()| Step::Set(change))?,
         Change::Add(selection) => {
+            check_options(context, Some(&selection), None)?;
             let members;
             (members, left_out) = guests::expand(context, selection).await?;
             Step::Add(members)
         }
-        Change::Remove(selection) => Step::Remove(selection),
+        Change::Remove(selection) => {
+            check_options(context, Some(&selection), None).map(|()| Step::Remove(selection))?
+        }
         Change::Sync(_) => Step::AskForPoint(true),
         Change::Verify(_) => Step::Verify(true),
         Change::Forget(point) => Step::Forget(find_point(&state, mirror, &point)?.id()),
@@ -206,8 +234,8 @@ pub async fn delete(
     context: &Context,
     request: proto::DeleteMirrorRequest,
 ) -> Result<proto::DeleteMirrorReply, ApiError> {
-    let state = newest(context).await;
-    let mirror = state.mirror(&request.name)?;
+    let state = context.current().await?;
+    let mirror = state.mirrors().named(&request.name)?;
     commit_when_idle(context, (mirror.id, mirror.term), Step::Delete(request.force)).await?;
     Ok(proto::DeleteMirrorReply {})
 }

@@ -72,7 +72,7 @@ pub async fn set_maintenance(
     if request.force {
         return Ok(plan);
     }
-    if !survey.state.is_in_maintenance(node.id) {
+    if !survey.state.nodes().is_in_maintenance(node.id) {
         context
             .propose(Command::SetMaintenance(SetMaintenance { node: node.id.0, on: false, force: false }))
             .await?;
@@ -141,13 +141,13 @@ pub async fn set_voting(
 pub async fn rejoin(context: &Context, request: proto::RejoinRequest, founding: u64) -> Result<(), ApiError> {
     let state = context.handle.state();
     let theirs = ClusterId { name: state.map().cluster_id.clone(), founding: request.founding };
-    let (code, message) = if !state.is_recovered() {
+    let (code, message) = if !state.nodes().is_recovered() {
         (Code::RecoveryRefused, "its cluster was not recovered; first run xsan-node --recover on one node")
     } else if state.was_removed(NodeId(request.node)) {
         (Code::NodeRemoved, Code::NodeRemoved.what())
     } else if request.founding == founding {
         return Ok(());
-    } else if !state.was_cluster(theirs.digest()) {
+    } else if !state.nodes().was_cluster(theirs.digest()) {
         (
             Code::RecoveryRefused,
             "the two nodes were recovered apart from each other; remove one, and let it join as a new node",

@@ -18,7 +18,7 @@ use xsan_rpc::Admission;
 use xsan_trust::parse_network;
 
 use super::Context;
-use super::buckets::{invalid, newest};
+use super::buckets::invalid;
 use super::error::ApiError;
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
@@ -183,7 +183,7 @@ pub async fn delete_host(
     context: &Context,
     request: proto::DeleteNvmeHostRequest,
 ) -> Result<proto::DeleteNvmeHostReply, ApiError> {
-    newest(context).await.nvme_host(&request.name).map_err(refused)?;
+    context.current().await?.nvme_host(&request.name).map_err(refused)?;
     context.propose(Command::RemoveNvmeHost(request)).await?;
     Ok(proto::DeleteNvmeHostReply {})
 }
@@ -223,7 +223,7 @@ pub async fn unexport(
 ) -> Result<proto::UnexportVolumeReply, ApiError> {
     let id = context.named(&request.volume).await?;
     let was_exported =
-        newest(context).await.nvme_host(&request.host).map_err(refused)?.volumes.contains(&id.0);
+        context.current().await?.nvme_host(&request.host).map_err(refused)?.volumes.contains(&id.0);
     context
         .handle
         .propose_and_apply(Command::UnexportVolume(UnexportVolume { volume: id.0, host: request.host }))

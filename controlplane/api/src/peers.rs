@@ -148,13 +148,17 @@ pub async fn pair(
 pub async fn read_mirrors(context: &Context, caller: &Caller) -> Result<ReadMirrorsReply, ApiError> {
     let state = fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))?;
     let caller = caller.peer.clone().unwrap_or_default();
-    let mirrors =
-        state.mirrors().filter(|mirror| mirror.peer == caller).map(|mirror| state.summary(mirror)).collect();
+    let mirrors = state
+        .mirrors()
+        .iter()
+        .filter(|mirror| mirror.peer == caller)
+        .map(|mirror| state.summary(mirror))
+        .collect();
     Ok(ReadMirrorsReply { caller, nodes: own_nodes(&state), mirrors })
 }
 
 fn status(state: &ClusterState, site: &Site) -> PeerStatus {
-    let mirror_count = state.mirrors().filter(|mirror| mirror.peer == site.name).count() as u32;
+    let mirror_count = state.mirrors().iter().filter(|mirror| mirror.peer == site.name).count() as u32;
     PeerStatus { site: Some(site.clone()), mirror_count, ..PeerStatus::default() }
 }
 

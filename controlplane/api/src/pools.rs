@@ -68,20 +68,21 @@ pub async fn list(
                 (state.pool_parent(pool).into_iter().collect(), file.into_iter().collect())
             }
         };
-    let is_diverged =
-        |file: &Volume| state.mirror_of(file.id).is_some_and(|one| one.role() == proto::MirrorRole::Diverged);
+    let is_diverged = |file: &Volume| {
+        state.mirrors().of(file.id).is_some_and(|one| one.role() == proto::MirrorRole::Diverged)
+    };
     // libvirt reads the header of each file, and one that refuses that would stop the whole pool.
     files.retain(|file| {
         !file.attached_nodes.is_empty() && is_diverged(file) || state.admit(file, Intent::Open).is_ok()
     });
     let sizes = files.iter().map(|file| file.size_bytes).filter(|_| request.file.is_empty());
-    let owner = |volume: &&Volume| Some((volume.id.0, state.file_owner(volume.id)?));
+    let owner = |volume: &&Volume| Some((volume.id.0, state.properties().file_owner(volume.id)?));
     let parent = parents.first().filter(|_| !request.pool.is_empty());
     Ok(proto::ListPoolReply {
         used_bytes: sizes.fold(0, u64::saturating_add),
         owners: parents.iter().chain(&files).filter_map(owner).collect(),
         allocated_bytes: files.iter().filter_map(|file| Some((file.id.0, usage.used_bytes(file)?))).collect(),
-        overcommit_percent: parent.and_then(|parent| state.overcommit_percent(parent.id)),
+        overcommit_percent: parent.and_then(|parent| state.properties().overcommit_percent(parent.id)),
         parents: parents.into_iter().map(Into::into).collect(),
         files: files.into_iter().map(Into::into).collect(),
     })

@@ -44,7 +44,7 @@ pub async fn set(
         )?;
     }
     let command = Command::SetQuota(request.clone());
-    let (mut state, _) = newest(context).await.tried(&command).map_err(ApiError::Refused)?;
+    let (mut state, _) = context.current().await?.tried(&command).map_err(ApiError::Refused)?;
     if !context.handle.is_trial() {
         context.handle.propose_and_apply(command).await?;
         // The gateways get their grants, and the services count the buckets.
@@ -62,7 +62,7 @@ pub async fn delete(
     context: &Context,
     request: proto::DeleteTenantQuotaRequest,
 ) -> Result<proto::DeleteTenantQuotaReply, ApiError> {
-    newest(context).await.quota(&request.prefix)?;
+    context.current().await?.quota(&request.prefix)?;
     context.handle.propose_and_apply(Command::RemoveQuota(request)).await?;
     sleep(2 * ROUND).await;
     Ok(proto::DeleteTenantQuotaReply {})

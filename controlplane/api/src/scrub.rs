@@ -86,7 +86,7 @@ pub fn show(survey: &Survey) -> proto::ScrubStatusReply {
         })
         .collect();
     let group = |id: GroupId| {
-        let scrubs = state.scrubs(id);
+        let scrubs = state.histories().scrubs(id);
         let running = running.get(&id.0);
         proto::GroupScrub {
             group: id.0,

@@ -12,6 +12,7 @@ use xsan_control_core::state::command::{
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::uses::Intent;
 use xsan_control_raft::clock::unix_ms;
+use xsan_control_raft::trial::Trial;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
@@ -20,7 +21,7 @@ use xsan_protocol::proto;
 use xsan_trust::Caller;
 
 use super::error::ApiError;
-use super::{Context, in_task, placing};
+use super::{Context, file_snapshots, in_task, placing};
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::usage::Usage;
@@ -33,6 +34,7 @@ handlers! {
         let taker = Taker::of(node, &by.caller, &r.names);
         create(node, r, taker).await
     };
+    CheckSnapshots => |node, r, by| check(node, &by.caller, r).await;
     ListSnapshots => |node, r| list(node, &r.volume).await;
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
@@ -75,9 +77,29 @@ pub async fn create(
     request: proto::CreateSnapshotsRequest,
     taker: Taker,
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
+    context.catch_up().await?;
     let snapshots = take(context, request, taker).await?;
     flush(context, &snapshots).await?;
     Ok(proto::ListSnapshotsReply { snapshots })
+}
+
+/// Makes a dry run of the calls that would take these snapshots.
+async fn check(
+    context: &Context,
+    caller: &Caller,
+    proto::CheckSnapshotsRequest { names, of_file_systems }: proto::CheckSnapshotsRequest,
+) -> Result<proto::CheckSnapshotsReply, ApiError> {
+    let trial = Trial::default();
+    let tried = &context.for_trial(&trial);
+    if !names.is_empty() {
+        let (taker, request) =
+            (Taker::of(tried, caller, &names), proto::CreateSnapshotsRequest { names, content_id: 0 });
+        trial.run(Box::pin(create(tried, request, taker))).await.transpose()?;
+    }
+    for name in of_file_systems {
+        trial.run(Box::pin(file_snapshots::create(tried, caller, name))).await.transpose()?;
+    }
+    Ok(proto::CheckSnapshotsReply {})
 }
 
 /// Forces new snapshots to stable media. Otherwise a power failure could change one after a backup has read it.
@@ -100,7 +122,7 @@ pub async fn flush_again(
     proto::FlushSnapshotRequest { name, is_of_file_system }: proto::FlushSnapshotRequest,
 ) -> Result<proto::FlushSnapshotReply, ApiError> {
     if is_of_file_system {
-        super::file_snapshots::flush(context, &context.handle.state(), &name).await?;
+        file_snapshots::flush(context, &context.handle.state(), &name).await?;
     } else {
         let id = find(context, &name).await?;
         let volume = context.handle.state().map().volumes.get(&id).and_then(|snapshot| snapshot.snapshot_of);
@@ -111,7 +133,7 @@ pub async fn flush_again(
     Ok(proto::FlushSnapshotReply {})
 }
 
-/// Takes snapshots of all named volumes at one point in time, for a user. `flush` must follow.
+/// Takes snapshots of all named volumes at one point in time, for a user. `catch_up` must precede it, and `flush` follow.
 pub async fn take(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
@@ -139,7 +161,6 @@ pub async fn take_any(
     if names.is_empty() {
         return Err(ApiError::Invalid { field: "names", object: "snapshot".to_owned() });
     }
-    context.catch_up().await?;
     let mut snapshots = Vec::with_capacity(names.len());
     for name in &names {
         let invalid = || ApiError::Refused(StateError::SnapshotNameInvalid { name: name.clone() }.into());
@@ -177,7 +198,7 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
         snapshot: Some(snapshot.into()),
         clones: clones.map(|volume| volume.name.clone()).collect(),
         attached: state.attached(snapshot),
-        content_id: state.content_id(snapshot.id),
+        content_id: state.properties().content_id(snapshot.id),
         used_bytes: usage.used_bytes(snapshot),
         freed_bytes: usage.freed_bytes(snapshot),
         holds: state.hold_statuses(snapshot.id),

@@ -159,7 +159,7 @@ pub async fn delete_file_system(
     proto::DeleteFileSystemRequest { store, force }: proto::DeleteFileSystemRequest,
 ) -> Result<proto::DeleteFileSystemReply, ApiError> {
     if !force {
-        let state = newest(context).await;
+        let state = context.current().await?;
         match state.catalog().store(store) {
             Some(known) if known.kind() == StoreKind::Files => {
                 mounts::check_unmounted(context, &known.name).await?;
@@ -191,7 +191,7 @@ pub async fn set_policy(
     let proto::SetStorePolicyRequest { kind, name, policy, related, delete_snapshots, .. } = request;
     let kind =
         StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
-    let state = newest(context).await;
+    let state = context.current().await?;
     let store = find(&state, kind, &name)?.id;
     let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
     let snapshots = policy::expiring(&state, &command, &delete_snapshots);

@@ -157,6 +157,7 @@ requests! {
         Some(Ok(StoreKind::Files)) => tenant.file_system(&r.name),
         Some(_) => Err("accept the loss of an object store".to_owned()),
     };
+    CheckSnapshotsRequest => |r, tenant| r.names.iter().chain(&r.of_file_systems).try_for_each(|name| tenant.volume(name));
     CreateSnapshotsRequest => |r, tenant| r.names.iter().try_for_each(|name| tenant.volume(name));
     ListSnapshotsRequest => |r, tenant| tenant.may_name("volume", &r.volume);
     BeginTaskRequest => |r, tenant| {

@@ -21,7 +21,7 @@ const WATCH_WAIT: Duration = Duration::from_secs(10);
 type Answer<T> = Result<Response<T>, Status>;
 
 fn appointments(state: &ClusterState, run: u64) -> Vec<u64> {
-    let transfers = state.mirrors().filter_map(|mirror| mirror.transfer.as_ref()?.worker);
+    let transfers = state.mirrors().iter().filter_map(|mirror| mirror.transfer.as_ref()?.worker);
     let workers = transfers.chain(state.catalog().backups.iter().filter_map(|schedule| schedule.worker));
     Vec::from_iter(BTreeSet::from_iter(
         workers.filter(|worker| worker.run == run).map(|worker| worker.appointment),
@@ -31,8 +31,12 @@ fn appointments(state: &ClusterState, run: u64) -> Vec<u64> {
 /// The room below the fill limit in the fullest store of a mirror's pools.
 fn room_bytes(survey: &Survey, mirror: u64) -> u64 {
     let (state, map) = (&survey.state, survey.state.map());
-    let volumes =
-        state.mirror_with(mirror).into_iter().flat_map(|mirror| &mirror.members).flat_map(|one| &one.volumes);
+    let volumes = state
+        .mirrors()
+        .with_id(mirror)
+        .into_iter()
+        .flat_map(|mirror| &mirror.members)
+        .flat_map(|one| &one.volumes);
     let pools = BTreeSet::from_iter(volumes.map(|id| state.destination(&map.volumes[&VolumeId(*id)])));
     let groups = pools.iter().flat_map(|pool| map.pools[pool].groups());
     let stores =
@@ -59,8 +63,10 @@ impl Work for Context {
             timeout(WATCH_WAIT, states.wait_for(|state| appointments(state, run) != known)).await.map(drop);
         let (state, is_own) =
             (self.handle.state(), |worker: Option<Worker>| worker.is_some_and(|one| one.run == run));
-        let mirrors =
-            state.mirrors().filter(|mirror| is_own(mirror.transfer.as_ref().and_then(|one| one.worker)));
+        let mirrors = state
+            .mirrors()
+            .iter()
+            .filter(|mirror| is_own(mirror.transfer.as_ref().and_then(|one| one.worker)));
         Ok(Response::new(WatchWorkReply {
             transfers: mirrors.filter_map(|mirror| state.transfer_order(mirror)).collect(),
             backups: state

@@ -13,6 +13,7 @@ use time::UtcDateTime;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::map::Volume;
 use xsan_formats::proto::SnapshotRule;
+use xsan_formats::retention::Period;
 
 use crate::state::ClusterState;
 
@@ -76,7 +77,8 @@ pub fn due(state: &ClusterState, unix_ms: u64) -> Due {
             is_due |= apply(rule, &snapshots, unix_ms, &mut kept);
         }
         due.volumes.extend((is_due && state.is_worth_a_snapshot(volume)).then_some(volume.id));
-        let is_expired = |id: &VolumeId| !kept.contains_key(id) && state.spared_until_unix_ms(*id) <= unix_ms;
+        let is_expired =
+            |id: &VolumeId| !kept.contains_key(id) && state.properties().spared_until_unix_ms(*id) <= unix_ms;
         due.expired.extend(snapshots.iter().map(|snapshot| snapshot.id).filter(is_expired));
     }
     due
@@ -103,8 +105,11 @@ pub fn shortened(before: &ClusterState, after: &ClusterState, unix_ms: u64) -> V
         for snapshot in snapshots.iter().map(|snapshot| snapshot.id) {
             let [old_end, new_end_unix_ms] =
                 [&old_ends, &new_ends].map(|ends| unix_ms.max(ends.get(&snapshot).copied().unwrap_or(0)));
-            let old_end_unix_ms =
-                if old.is_empty() { NEVER } else { old_end.max(before.spared_until_unix_ms(snapshot)) };
+            let old_end_unix_ms = if old.is_empty() {
+                NEVER
+            } else {
+                old_end.max(before.properties().spared_until_unix_ms(snapshot))
+            };
             if new_end_unix_ms < old_end_unix_ms {
                 all.push(Shortened { snapshot, old_end_unix_ms, new_end_unix_ms });
             }
@@ -122,10 +127,9 @@ fn apply(
     kept: &mut BTreeMap<VolumeId, u64>,
 ) -> bool {
     let (every_ms, keep) = (rule.every_ms.max(1), u64::from(rule.keep));
-    let (present, mut firsts) = (unix_ms / every_ms, BTreeMap::new());
-    for snapshot in snapshots {
-        firsts.entry(snapshot.created_unix_ms / every_ms).or_insert(snapshot.id);
-    }
+    let (period, times) =
+        (Period::Every(every_ms), snapshots.iter().map(|one| (one.created_unix_ms, one.id)));
+    let (present, mut firsts) = (period.number(unix_ms), period.firsts(times));
     // A leader with another clock has taken these. They count once their time has come.
     let future = firsts.split_off(&present.saturating_add(1));
     let is_due = !firsts.contains_key(&present);

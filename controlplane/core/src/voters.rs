@@ -34,8 +34,9 @@ const VOTERS_MIN: usize = 3;
 /// Returns the voters that Raft should have. `own` leads, and the nodes in `silent` have long stopped answering.
 pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeSet<u64>) -> BTreeSet<u64> {
     let retiring: BTreeSet<u64> = retiring(state).iter().map(|node| u64::from(node.0)).collect();
-    let is_willing = |id: &u64| state.voting(node_of(*id)) != Voting::Never;
-    let is_spare = |id: &&u64| state.map().nodes.contains_key(&node_of(**id)) && !state.avoids(node_of(**id));
+    let is_willing = |id: &u64| state.nodes().voting(node_of(*id)) != Voting::Never;
+    let is_spare =
+        |id: &&u64| state.map().nodes.contains_key(&node_of(**id)) && !state.nodes().avoids(node_of(**id));
     let mut fit: BTreeSet<u64> =
         members.voters.iter().chain(members.caught_up.iter().filter(is_spare)).copied().collect();
     fit.retain(|id| is_willing(id) && !silent.contains(id) && !retiring.contains(id));
@@ -67,7 +68,7 @@ pub fn choose(members: &Members, own: u64, state: &ClusterState, silent: &BTreeS
 ///
 /// Such nodes come and go, as workers of Kubernetes do. A majority of them would take all I/O along.
 fn drop_diskless(fit: &mut BTreeSet<u64>, members: &Members, own: u64, state: &ClusterState) {
-    let is_wanted = |id: &u64| has_disks(state, *id) || state.voting(node_of(*id)) == Voting::Prefer;
+    let is_wanted = |id: &u64| has_disks(state, *id) || state.nodes().voting(node_of(*id)) == Voting::Prefer;
     let mut diskless = Vec::from_iter(fit.iter().copied().filter(|id| !is_wanted(id)));
     diskless.sort_by_key(|id| (*id != own, !members.voters.contains(id), *id));
     let domains = BTreeSet::from_iter(fit.iter().filter(|id| is_wanted(id)).map(|id| domain(state, *id)));
@@ -108,7 +109,7 @@ fn spread(mut fit: BTreeSet<u64>, members: &Members, own: u64, state: &ClusterSt
     let (count, mut chosen) = (voter_count(fit.len()), Vec::new());
     while chosen.len() < count {
         let rank = |id: &u64| {
-            let is_preferred = state.voting(node_of(*id)) == Voting::Prefer;
+            let is_preferred = state.nodes().voting(node_of(*id)) == Voting::Prefer;
             (*id != own, !is_preferred, beside(&chosen, *id), !members.voters.contains(id), *id)
         };
         let best = fit.iter().copied().min_by_key(rank).expect("there are enough nodes");
@@ -154,9 +155,9 @@ fn wanted(members: &Members, own: u64, retiring: &BTreeSet<u64>) -> BTreeSet<u64
 fn hand_over(mut voters: BTreeSet<u64>, members: &Members, state: &ClusterState) -> BTreeSet<u64> {
     let node = |id: &u64| node_of(*id);
     let mut resting: Vec<u64> =
-        voters.iter().filter(|id| state.is_in_maintenance(node(id))).copied().collect();
+        voters.iter().filter(|id| state.nodes().is_in_maintenance(node(id))).copied().collect();
     let is_spare = |id: &&u64| {
-        !voters.contains(id) && state.map().nodes.contains_key(&node(id)) && !state.avoids(node(id))
+        !voters.contains(id) && state.map().nodes.contains_key(&node(id)) && !state.nodes().avoids(node(id))
     };
     let mut spare: Vec<u64> = members.caught_up.iter().filter(is_spare).copied().collect();
     spare.sort_by_key(|id| !has_disks(state, *id));
@@ -179,7 +180,9 @@ fn voter_count(able: usize) -> usize {
 /// Nodes that are being removed and no longer hold replicas. Until then they keep their vote.
 pub fn retiring(state: &ClusterState) -> BTreeSet<NodeId> {
     let nodes = state.map().nodes.keys().copied();
-    nodes.filter(|node| state.departure(*node) != Departure::Stays && !state.has_replicas(*node)).collect()
+    nodes
+        .filter(|node| state.nodes().departure(*node) != Departure::Stays && !state.has_replicas(*node))
+        .collect()
 }
 
 #[cfg(test)]

@@ -79,7 +79,10 @@ impl Guests {
                         .filter(|task| task.is_finished() || guest.state == State::Running)
                     {
                         tasks.insert(key, task);
-                    } else if guest.state == State::Running && can_enlarge(&one) && !state.has_grown(id) {
+                    } else if guest.state == State::Running
+                        && can_enlarge(&one)
+                        && !state.properties().has_grown(id)
+                    {
                         let (guest, target, source) =
                             (guest.uuid.clone(), target.clone(), one.source.clone());
                         let request = Request::Enlarge { guest, target, source, size_bytes };

@@ -68,7 +68,7 @@ impl Interceptor for ClusterCheck {
         let Some(cluster) = request.metadata().get(CLUSTER_KEY) else { return Ok(request) };
         match cluster.to_str().ok().and_then(|digest| digest.parse().ok()) {
             Some(digest) if digest == self.digest => Ok(request),
-            Some(digest) if self.state.borrow().was_cluster(digest) => {
+            Some(digest) if self.state.borrow().nodes().was_cluster(digest) => {
                 Err(status(Code::NodeFenced, String::new(), Code::NodeFenced.what()))
             }
             _ => Err(Status::permission_denied(OTHER_CLUSTER)),

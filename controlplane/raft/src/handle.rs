@@ -134,7 +134,7 @@ impl RaftHandle {
             let state = machine.watch();
             let (network_users, in_use) = watch::channel(());
             let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
-            let awaited = former.filter(|former| !state.borrow().was_cluster(*former));
+            let awaited = former.filter(|former| !state.borrow().nodes().was_cluster(*former));
             let switches = Switches::new(awaited.is_some());
             let network = Network {
                 node: u64::from(node.0),
@@ -566,7 +566,7 @@ async fn elect_after_recovery(
     tracing::info!(
         "waiting for the leader of the recovered cluster; if xsan-node --recover was interrupted, repeat it"
     );
-    if state.wait_for(|state| state.was_cluster(former)).await.is_ok() {
+    if state.wait_for(|state| state.nodes().was_cluster(former)).await.is_ok() {
         switches.on_recovered(&raft);
     }
 }

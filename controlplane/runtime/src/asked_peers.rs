@@ -42,7 +42,7 @@ impl AskedPeers {
 
     /// The mirror for which a volume waits.
     pub fn awaited<'a>(&self, state: &'a ClusterState, volume: &Volume) -> Option<&'a Mirror> {
-        state.mirror_of(volume.id).filter(|mirror| volume.snapshot_of.is_none() && self.holds_back(mirror))
+        state.mirrors().of(volume.id).filter(|mirror| volume.snapshot_of.is_none() && self.holds_back(mirror))
     }
 
     /// Returns once `waits` is false. It is called again after each change here.

@@ -211,10 +211,10 @@ impl Observer {
                     Health::Gone => Some(false),
                     Health::Assumed => before.and_then(|before| before.up),
                 },
-                maintenance: state.is_in_maintenance(node.id),
+                maintenance: state.nodes().is_in_maintenance(node.id),
                 slow: slow.contains(&node.id),
-                departure: state.departure(node.id),
-                is_damaged: state.has_damage(node.id),
+                departure: state.nodes().departure(node.id),
+                is_damaged: state.nodes().has_damage(node.id),
                 devices: match node.data.as_ref().is_some_and(|data| !data.opens_stores) {
                     true => Some(stores.clone().map(|store| (store.id, store.device.clone())).collect()),
                     false => before.and_then(|before| before.devices.clone()),
@@ -375,7 +375,8 @@ impl Observer {
     }
 
     fn look_at_scrubs(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
-        let requested = state.groups().filter(|(_, group)| state.scrubs(group.id).request.is_some()).count();
+        let requested =
+            state.groups().filter(|(_, group)| state.histories().scrubs(group.id).request.is_some()).count();
         let first = self.scrubs.is_none();
         let seen = self.scrubs.get_or_insert_default();
         if !first && seen.requested == 0 && requested > 0 {
@@ -384,7 +385,7 @@ impl Observer {
             (seen.sum, seen.groups) = (ScrubFindings::default(), 0);
         }
         for (_, group) in state.groups() {
-            let Some(last) = state.scrubs(group.id).last() else { continue };
+            let Some(last) = state.histories().scrubs(group.id).last() else { continue };
             let news = seen.ended.insert(group.id, last.unix_ms) != Some(last.unix_ms);
             let found = last.findings.unwrap_or_default();
             if first || !news {

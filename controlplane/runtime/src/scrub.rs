@@ -112,16 +112,20 @@ fn changed_damage(state: &ClusterState, found: &[GroupDamage], ends: &[ScrubEnd]
     let scrubbed = ends.iter().filter(|end| end.deep && !end.findings.is_partial);
     let mut records = BTreeMap::from_iter(scrubbed.map(|end| (end.group, Vec::new())));
     for GroupDamage { group, blocks } in found {
-        let record = records.entry(GroupId(*group)).or_insert_with(|| state.damage(GroupId(*group)).to_vec());
+        let record = records
+            .entry(GroupId(*group))
+            .or_insert_with(|| state.histories().damage(GroupId(*group)).to_vec());
         blocks.iter().for_each(|pages| add_lost_pages(record, *pages));
     }
-    records.retain(|group, blocks| state.map().groups.contains_key(group) && state.damage(*group) != *blocks);
+    records.retain(|group, blocks| {
+        state.map().groups.contains_key(group) && state.histories().damage(*group) != *blocks
+    });
     records.into_iter().map(|(group, blocks)| GroupDamage { group: group.0, blocks }).collect()
 }
 
 /// Whether the cluster state does not contain this result yet.
 fn is_unrecorded(state: &ClusterState, end: &ScrubEnd) -> bool {
-    let scrubs = state.scrubs(end.group);
+    let scrubs = state.histories().scrubs(end.group);
     let periodic = GroupScrubs { request: None, ..scrubs };
     scrubs.order_number(end.deep) == end.number || periodic.order_number(end.deep) == end.number
 }
@@ -133,10 +137,11 @@ pub fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrde
     let mut due: Vec<(u64, ScrubOrder)> = led
         .filter_map(|(pool, group)| {
             // The record of damage ends by itself, after the pages were overwritten or a replica has brought them back.
-            let repeat = if state.damage(group.id).is_empty() { Duration::MAX } else { SCRUB_REPEAT };
+            let repeat =
+                if state.histories().damage(group.id).is_empty() { Duration::MAX } else { SCRUB_REPEAT };
             let settings =
                 Settings { deep_scrub_interval: settings.deep_scrub_interval.min(repeat), ..settings };
-            due(&settings, pool, group.id, &state.scrubs(group.id), now_unix_ms)
+            due(&settings, pool, group.id, &state.histories().scrubs(group.id), now_unix_ms)
         })
         .collect();
     due.sort_unstable_by_key(|(since, order)| (*since, order.group));

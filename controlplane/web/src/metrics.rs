@@ -353,7 +353,7 @@ fn calls(all: &mut Families, services: &[ServiceStats]) {
 /// The mirrors and the schedules of backups. Their numbers have low limits.
 fn copies(all: &mut Families, state: &ClusterState) {
     let unix_ms = xsan_control_raft::clock::unix_ms();
-    for mirror in state.mirrors() {
+    for mirror in state.mirrors().iter() {
         let status = mirrors::status(state, mirror, unix_ms);
         let labels = &[("mirror", mirror.name.as_str()), ("peer", &mirror.peer)];
         let help = "The age of the standby's newest complete point, or else of the mirror";

@@ -99,6 +99,7 @@ pub const QUOTAS_MAX: usize = 1024;
 /// The volumes, file systems and object stores of one mirror.
 pub const MIRROR_MEMBERS_MAX: usize = 1024;
 pub const MIRROR_GUESTS_MAX: usize = 64;
+pub const MIRROR_PREFIXES_MAX: usize = 64;
 pub const GUEST_DEFINITION_BYTES_MAX: usize = 64 << 10;
 /// The highest value of `mirror set --keep`.
 pub const MIRROR_KEEP_MAX: u32 = 100;

@@ -4,8 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::proto::{
     BackupPlan, BackupSchedule, MemberCopy, MemberKind, Mirror, MirrorMember, MirrorPoint, MirrorRole,
-    MirrorSettings, MirrorSummary, MirrorTransfer, PointContent, SiteNode, StoreKind,
+    MirrorSettings, MirrorSummary, MirrorTransfer, NamePatterns, PointContent, SiteNode, StoreKind,
 };
+use crate::retention::Calendar;
+use crate::selection::Patterns;
 
 /// The owner with which xsan-meta reads a point. It also begins the owner with which a worker writes.
 pub const MIRROR_OWNER: &str = "xsan-mirror";
@@ -23,6 +25,7 @@ static NO_CONTENT: PointContent = PointContent {
     items: Vec::new(),
     pools: Vec::new(),
     guests: Vec::new(),
+    patterns: None,
 };
 
 impl MirrorRole {
@@ -130,7 +133,29 @@ impl MirrorSummary {
     }
 }
 
+impl MirrorSettings {
+    pub const fn calendar(&self) -> Calendar {
+        Calendar { days: self.keep_daily, weeks: self.keep_weekly, months: self.keep_monthly }
+    }
+}
+
+impl NamePatterns {
+    pub fn patterns(&self) -> Patterns<'_> {
+        Patterns { pools: &[], prefixes: &self.prefixes, all: self.all }
+    }
+}
+
 impl Mirror {
+    /// Its `--prefix` and `--all`.
+    pub fn name_patterns(&self) -> Patterns<'_> {
+        self.patterns.as_ref().map(NamePatterns::patterns).unwrap_or_default()
+    }
+
+    /// Whether a new volume, file system or object store with this name becomes a member.
+    pub fn covers(&self, name: &str) -> bool {
+        Patterns { pools: &self.pools, ..self.name_patterns() }.cover(name)
+    }
+
     pub fn settings(&self) -> MirrorSettings {
         self.settings.unwrap_or_default()
     }
@@ -192,23 +217,22 @@ impl SiteNode {
 }
 
 impl BackupPlan {
+    pub fn patterns(&self) -> Patterns<'_> {
+        Patterns { pools: &self.pools, prefixes: &self.prefixes, all: self.all }
+    }
+
+    pub const fn calendar(&self) -> Calendar {
+        Calendar { days: self.keep_daily, weeks: self.keep_weekly, months: self.keep_monthly }
+    }
+
     /// Whether it saves a volume, `FILE_SYSTEM:` or `BUCKET/`, by its name alone.
     pub fn covers(&self, source: &str) -> bool {
-        let pool = source.split_once('/').filter(|(_, file)| !file.is_empty()).map(|(pool, _)| pool);
-        self.all
-            || self.volumes.iter().any(|name| name == source)
-            || self.pools.iter().any(|name| Some(name.as_str()) == pool)
-            || self.prefixes.iter().any(|prefix| source.starts_with(prefix))
+        self.volumes.iter().any(|name| name == source) || self.patterns().cover(source)
     }
 
     /// Whether it has options of feature level `WHOLE_COPIES`.
     pub fn needs_whole_copies(&self) -> bool {
-        self.has_patterns() || [self.keep_daily, self.keep_weekly, self.keep_monthly] != [0; 3]
-    }
-
-    /// Whether it saves more than the names that it lists.
-    pub const fn has_patterns(&self) -> bool {
-        self.all || !self.pools.is_empty() || !self.prefixes.is_empty()
+        !self.patterns().is_empty() || self.calendar().count() > 0
     }
 }
 

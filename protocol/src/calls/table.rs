@@ -82,6 +82,10 @@ cluster! {
     CreateSnapshots: Tenant changes Once, needs POLICIES "volumes can have snapshots",
         tenant(checked) -> filtered,
         sdk[create_snapshots_of_copies(names: &[String], content_id: u64) -> Vec<SnapshotStatus> = snapshots];
+    /// Fails if the creation of these snapshots of volumes and of file systems would be refused. It takes none.
+    CheckSnapshots: Tenant other Read, needs WHOLE_COPIES "snapshots have a dry run",
+        tenant(checked) -> whole,
+        sdk[check_snapshots(names: &[String], of_file_systems: &[String])];
     ListSnapshots: User other Read, needs POLICIES "volumes can have snapshots",
         tenant(checked) -> filtered;
     /// Puts a snapshot of a volume or file system on stable media, after its creation has had no clear result.

@@ -7,7 +7,7 @@ use xsan_client::{ControlClient, Options};
 use xsan_protocol::proto::{BackupPlan, BackupResult, BackupSchedule};
 use xsan_rpc::Dialer;
 use xsan_transfer::backup::{
-    self, Batch, Calendar, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection,
+    self, Batch, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection,
 };
 use xsan_transfer::{HttpSettings, Monitor, Notice, Observer, TransferError};
 
@@ -28,6 +28,7 @@ impl Observer for Log {
 }
 
 fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
+    let calendar = plan.calendar();
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
     let keys = given(plan.access_key).zip(given(plan.secret_key));
     let variable = |name: &str| Some((name.to_owned(), given(std::env::var(name).ok()?)?));
@@ -60,7 +61,7 @@ fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
     Batch {
         options,
         selection: Selection { pools: plan.pools, prefixes: plan.prefixes, all: plan.all },
-        calendar: Calendar { days: plan.keep_daily, weeks: plan.keep_weekly, months: plan.keep_monthly },
+        calendar,
         schedule: Some(plan.name),
     }
 }

@@ -6,9 +6,11 @@
 //! Source: Groce et al., "Swarm Testing", ISSTA '12.
 
 mod operator;
+mod others;
 mod rules;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::mem::{Discriminant, discriminant};
 
 use xsan_control_core::sample;
 use xsan_control_core::state::ClusterState;
@@ -38,6 +40,8 @@ pub struct Report {
     pub broken: BTreeSet<Rule>,
     /// The rules that a command has put to the test.
     pub tried: BTreeSet<Rule>,
+    /// The kinds of commands that a site has got.
+    drawn: HashSet<Discriminant<Command>>,
     /// The commands that have changed each site, and their number when the first rule broke.
     commands: Vec<(usize, Command)>,
     broken_after: Option<usize>,
@@ -63,7 +67,7 @@ pub fn run(seed: u64, levels: [FeatureLevel; 2]) -> Report {
     let sites = [0, 1].map(|site| operator::found(2 * seed + site as u64, NAMES[1 - site], levels[site]));
     let mut world = World { sites, unix_ms: sample::NOW_UNIX_MS, model: Model::default() };
     world.create_mirror();
-    let all = 0..History::KINDS + operator::KINDS;
+    let all = 0..History::KINDS + operator::KINDS + others::KINDS;
     let kinds = Vec::from_iter(all.filter(|_| world.sites[0].coin()));
     for _ in 0..ACTIONS {
         let site = world.sites[0].below(2) as usize;
@@ -73,7 +77,16 @@ pub fn run(seed: u64, levels: [FeatureLevel; 2]) -> Report {
                     world.commit(site, &command);
                 }
             }
-            Some(kind) => world.operate(site, kind - History::KINDS),
+            Some(kind) if kind < History::KINDS + operator::KINDS => {
+                world.operate(site, kind - History::KINDS)
+            }
+            Some(kind) => {
+                if let Some(command) =
+                    others::draw(&mut world.sites[site], kind - History::KINDS - operator::KINDS)
+                {
+                    world.commit(site, &command);
+                }
+            }
             None => break,
         }
         if world.sites[0].below(3) == 0 {
@@ -93,7 +106,7 @@ impl World {
     }
 
     fn mirror(&self, site: usize) -> Option<&Mirror> {
-        self.state(site).mirror_with(MIRROR)
+        self.state(site).mirrors().with_id(MIRROR)
     }
 
     fn role(&self, site: usize) -> MirrorRole {
@@ -104,7 +117,11 @@ impl World {
     fn commit(&mut self, site: usize, command: &Command) -> bool {
         let before = self.state(site).clone();
         let (reply, touched) = self.sites[site].state.apply(command);
+        self.model.report.drawn.insert(discriminant(command));
         if !touched.is_empty() {
+            if let Err(violation) = self.state(site).check_invariants() {
+                panic!("after {command}: {violation}");
+            }
             self.model.report.commands.push((site, command.clone()));
             self.model.check(site, (&before, &self.sites[site].state), command);
         }
@@ -179,14 +196,24 @@ mod tests {
 
     /// `XSAN_SEEDS` gives a campaign more of them.
     fn reports(levels: [FeatureLevel; 2]) -> impl Iterator<Item = (u64, Report)> {
-        let count = std::env::var("XSAN_SEEDS").map_or(60, |text| text.parse().unwrap());
+        let count = std::env::var("XSAN_SEEDS").map_or(150, |text| text.parse().unwrap());
         (0..count).map(move |seed| (seed, run(seed, levels)))
+    }
+
+    /// The empty command with this number in `state.proto`.
+    fn with_number(number: u32) -> Option<Command> {
+        let mut bytes = Vec::new();
+        prost::encoding::bytes::encode(number, &Vec::new(), &mut bytes);
+        <xsan_protocol::proto::Command as prost::Message>::decode(&bytes[..]).ok()?.body
     }
 
     #[test]
     fn no_seed_breaks_a_rule() {
         let (mut tried, mut failed, mut story) = (BTreeSet::new(), Vec::new(), String::new());
+        let mut missing = Vec::from_iter((1..1000).filter_map(with_number));
+        assert!(missing.len() > 100);
         for (seed, report) in reports([FeatureLevel::HIGHEST; 2]) {
+            missing.retain(|command| !report.drawn.contains(&discriminant(command)));
             tried.extend(report.tried.iter().copied());
             if !report.broken.is_empty() {
                 story = report.story();
@@ -195,6 +222,7 @@ mod tests {
         }
         assert!(failed.is_empty(), "{story}\nthese were the commands of the last of these seeds: {failed:?}");
         assert_eq!(Vec::from_iter(tried), Rule::ALL);
+        assert_eq!(missing, [], "no seed has drawn these");
     }
 
     /// At its feature level, the state has none of the fixes.

@@ -64,7 +64,7 @@ impl World {
         if let Some(other) = self.hosts.iter().find(|host| !host.retired && state.was_removed(host.node)) {
             return format!("node {} does not know yet that it was removed", other.node);
         }
-        if let Some(node) = map.nodes.keys().find(|node| state.is_in_maintenance(**node)) {
+        if let Some(node) = map.nodes.keys().find(|node| state.nodes().is_in_maintenance(**node)) {
             return format!("node {node} is in maintenance");
         }
         let alive = self.present().count();

@@ -102,15 +102,27 @@ pub struct Sources {
     /// Names of the volumes, file systems and buckets. NAME: always means a file system, and NAME/ a bucket
     #[arg(required_unless_present_any = ["pool", "prefix", "all"], value_name = "VOLUME")]
     volumes: Vec<String>,
-    /// Also all files of this libvirt pool; it can be repeated
+    #[command(flatten)]
+    patterns: Patterns,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct Patterns {
+    /// All files of this libvirt pool; it can be repeated
     #[arg(long)]
     pool: Vec<String>,
-    /// Also all volumes, file systems and buckets whose names begin with this; it can be repeated
+    /// Everything whose name begins with this; it can be repeated
     #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
-    /// Also all other volumes, file systems and buckets
+    /// Everything
     #[arg(long)]
     all: bool,
+}
+
+impl From<Patterns> for backup::Selection {
+    fn from(given: Patterns) -> Self {
+        Self { pools: given.pool, prefixes: given.prefix, all: given.all }
+    }
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -206,7 +218,7 @@ pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) 
 }
 
 async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> Result<Shown, Failure> {
-    let Sources { volumes, pool: pools, prefix: prefixes, all } = given.sources;
+    let Sources { volumes, patterns } = given.sources;
     let options = backup::CreateOptions {
         volumes,
         place: given.place.open()?,
@@ -217,11 +229,15 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
         new_repository: given.new_repository,
         temporary_directory: std::env::temp_dir(),
     };
-    let selection = backup::Selection { pools, prefixes, all };
-    let batch = backup::Batch { selection, calendar: given.periods.into(), ..options.into() };
+    let batch =
+        backup::Batch { selection: patterns.into(), calendar: given.periods.into(), ..options.into() };
     if given.dry_run {
         let Outcome { done, unsaved } = backup::plan_batch(client, &monitor(), batch).await?;
-        return with_failures((!done.volumes.is_empty()).then(|| show::plan(&done, as_json)), unsaved);
+        return with_failures(
+            "point",
+            (!done.volumes.is_empty()).then(|| show::plan(&done, as_json)),
+            unsaved,
+        );
     }
     let Outcome { done: saved, unsaved } = backup::create_batch(client, &monitor(), batch).await?;
     for Saved { point, deleted, .. } in &saved {
@@ -229,14 +245,18 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
             note(format_args!("note: the files of {}@{id} are deleted; its backup had failed", point.volume));
         }
     }
-    with_failures((!saved.is_empty()).then(|| show::saved(&saved, as_json)), unsaved)
+    with_failures("point", (!saved.is_empty()).then(|| show::saved(&saved, as_json)), unsaved)
 }
 
 /// `text` is the result of the sets that have succeeded. Without any, the last failure is that of the command.
-fn with_failures(text: Option<String>, mut unsaved: Vec<Unsaved>) -> Result<Shown, Failure> {
+pub(super) fn with_failures(
+    noun: &str,
+    text: Option<String>,
+    mut unsaved: Vec<Unsaved>,
+) -> Result<Shown, Failure> {
     let last = unsaved.pop_if(|_| text.is_none());
     for Unsaved { sources, cause } in &unsaved {
-        note(format_args!("no new point of {}:", sources.join(", ")));
+        note(format_args!("no new {noun} of {}:", sources.join(", ")));
         crate::failure::transfer::text(cause).lines().for_each(note);
     }
     let text =

@@ -13,9 +13,11 @@ use xsan_client::{ClientError, ControlClient};
 use xsan_common::logging::output::note;
 use xsan_common::process::exit;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::{
     CreateMirrorRequest, GetMirrorGuestRequest, MirrorSelection, MirrorSettingsChange, MirrorStatus,
+    NamePatterns,
 };
 
 use super::progress::Progress;
@@ -65,6 +67,15 @@ pub enum MirrorCommand {
         /// Also keep --keep points that are spread over this time, whatever the primary sends; or off [at first: 1d]
         #[arg(long, value_name = "TIME", value_parser = values::interval_or_off)]
         keep_for: Option<Duration>,
+        /// Also keep the first point of each of the last COUNT days that have one, in UTC [at first: 0]
+        #[arg(long, value_name = "COUNT")]
+        keep_daily: Option<u32>,
+        /// The same for weeks
+        #[arg(long, value_name = "COUNT")]
+        keep_weekly: Option<u32>,
+        /// The same for months
+        #[arg(long, value_name = "COUNT")]
+        keep_monthly: Option<u32>,
     },
     /// Add members, at the primary
     #[command(after_help = "Example:\n  xsan-cli mirror add db db-archive")]
@@ -180,6 +191,12 @@ pub struct Members {
     /// An object store, with all its present and later buckets
     #[arg(long = "store", value_name = "NAME")]
     stores: Vec<String>,
+    /// All present and later volumes, file systems and object stores whose names begin with this
+    #[arg(long = "prefix", value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefixes: Vec<String>,
+    /// All present and later volumes, file systems and object stores that no other mirror has
+    #[arg(long)]
+    all: bool,
 }
 
 impl From<Members> for MirrorSelection {
@@ -193,6 +210,8 @@ impl From<Members> for MirrorSelection {
             object_stores: members.stores,
             pools: members.pools,
             guests: members.guests,
+            patterns: Some(NamePatterns { prefixes: members.prefixes, all: members.all })
+                .filter(|patterns| !patterns.patterns().is_empty()),
         }
     }
 }
@@ -323,8 +342,26 @@ async fn verify(client: &ControlClient, name: &str, as_json: bool) -> Result<Sho
     Ok(Shown { text, exit_code: if result.differing.is_empty() { exit::DONE } else { exit::REFUSED } })
 }
 
+/// A node of 0.4.0 would ignore the newer options.
+async fn require_level(client: &ControlClient, command: &MirrorCommand) -> Result<(), Failure> {
+    let (name, is_new) = match command {
+        MirrorCommand::Create { name, members, .. }
+        | MirrorCommand::Add { name, members }
+        | MirrorCommand::Remove { name, members } => (name, members.all || !members.prefixes.is_empty()),
+        MirrorCommand::Set { name, keep_daily, keep_weekly, keep_monthly, .. } => {
+            (name, keep_daily.or(*keep_weekly).or(*keep_monthly).is_some())
+        }
+        _ => return Ok(()),
+    };
+    if is_new {
+        client.require_level(FeatureLevel::WHOLE_COPIES, &format!("mirror {name}")).await?;
+    }
+    Ok(())
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: MirrorCommand, as_json: bool) -> Result<Shown, Failure> {
+    require_level(client, &command).await?;
     let (status, text): (_, fn(&MirrorView) -> String) = match command {
         MirrorCommand::Create { name, members, to, pace } => {
             let request = CreateMirrorRequest {
@@ -343,9 +380,16 @@ pub async fn run(client: &ControlClient, command: MirrorCommand, as_json: bool) 
         MirrorCommand::Status(Named { name }) => {
             (client.get_mirror(&name).await.about("mirror", &name)?, show::status)
         }
-        MirrorCommand::Set { name, pace, keep, keep_for } => {
-            let settings =
-                MirrorSettingsChange { keep, keep_for_ms: keep_for.map(milliseconds), ..pace.into() };
+        MirrorCommand::Set { name, pace, keep, keep_for, keep_daily, keep_weekly, keep_monthly } => {
+            let keep_for_ms = keep_for.map(milliseconds);
+            let settings = MirrorSettingsChange {
+                keep,
+                keep_for_ms,
+                keep_daily,
+                keep_weekly,
+                keep_monthly,
+                ..pace.into()
+            };
             (change(client, &name, Change::Set(settings)).await?, show::settings)
         }
         MirrorCommand::Add { name, members } => {

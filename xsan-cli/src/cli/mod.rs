@@ -309,7 +309,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Token { command } => token::run(client, command, as_json).await?,
         Command::Audit(options) => audit::run(client, options, as_json).await?,
         Command::Volume { command } => volume::run(client, command, as_json).await?,
-        Command::Snapshot { command } => snapshot::run(client, command, as_json).await?,
+        Command::Snapshot { command } => return snapshot::run(client, command, as_json).await,
         Command::Bucket { command } => bucket::run(client, command, as_json).await?,
         Command::Object { command } => object::run(client, command, as_json).await?,
         Command::Webhook { command } => webhook::run(client, command, as_json).await?,

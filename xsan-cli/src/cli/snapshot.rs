@@ -7,22 +7,32 @@ use xsan_client::view::snapshot::SnapshotView;
 use xsan_client::{ControlClient, once_closed};
 use xsan_common::config::size::Size;
 use xsan_protocol::proto::SnapshotStatus;
+use xsan_transfer::backup::{Outcome, take_snapshots};
 
+use super::backup::{Patterns, with_failures};
 use super::confirm;
+use super::transfer::monitor;
 use super::volume::describe_changed;
-use crate::failure::{About, Failure};
+use crate::failure::{About, Failure, Shown};
 use crate::text::{Number, Text, join, size_if_known, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
     /// Take snapshots. All of them show the same point in time, also those of different volumes
     #[command(after_help = "Examples:\n  xsan-cli snapshot create vm-1@before-upgrade\n  \
-        xsan-cli snapshot create db-data@monday db-log@monday\n\n\
+        xsan-cli snapshot create db-data@monday db-log@monday\n  \
+        xsan-cli snapshot create --pool vms --name monday\n\n\
+        With --name, each guest and each other volume or file system has a point in time of its own.\n\
         Clients may have the volume open. Their writes wait for some milliseconds.")]
     Create {
         /// Name of the volume, @ and the name of the snapshot
-        #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
+        #[arg(required_unless_present = "name", conflicts_with_all = ["name", "Patterns"], value_name = "VOLUME@SNAPSHOT")]
         names: Vec<String>,
+        /// The name of the snapshots of all that --pool, --prefix or --all select
+        #[arg(long, value_name = "SNAPSHOT", requires = "Patterns")]
+        name: Option<String>,
+        #[command(flatten)]
+        patterns: Patterns,
     },
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  xsan-cli snapshot list vm-1\n\n\
@@ -54,15 +64,21 @@ pub enum SnapshotCommand {
 }
 
 /// Runs a command, and returns its output.
-pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool) -> Result<String, Failure> {
-    match command {
-        SnapshotCommand::Create { names } => {
+pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool) -> Result<Shown, Failure> {
+    let text = match command {
+        SnapshotCommand::Create { name: Some(name), patterns, .. } => {
+            let Outcome { done, unsaved } =
+                take_snapshots(client, &monitor(), &patterns.into(), &name).await?;
+            let text = (!done.is_empty()).then(|| if as_json { list_json(&done) } else { list(&done) });
+            return with_failures("snapshot", text, unsaved);
+        }
+        SnapshotCommand::Create { names, .. } => {
             let snapshots = client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?;
-            Ok(if as_json { list_json(&snapshots) } else { list(&snapshots) })
+            if as_json { list_json(&snapshots) } else { list(&snapshots) }
         }
         SnapshotCommand::List { volume } => {
             let snapshots = client.list_snapshots(volume.as_deref()).await?;
-            Ok(if as_json { list_json(&snapshots) } else { list(&snapshots) })
+            if as_json { list_json(&snapshots) } else { list(&snapshots) }
         }
         SnapshotCommand::Delete { name, yes } => {
             if !yes && !confirm(&format!("Delete snapshot {name}?"))? {
@@ -70,7 +86,7 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             }
             once_closed(|| client.delete_snapshot(&name)).await.about("snapshot", &name)?;
             let deleted = json!({ "deleted": name });
-            Ok(if as_json { format!("{deleted:#}") } else { format!("snapshot {name} deleted") })
+            if as_json { format!("{deleted:#}") } else { format!("snapshot {name} deleted") }
         }
         SnapshotCommand::Rollback { name, yes } => {
             let volume = name.split('@').next().unwrap_or_default();
@@ -78,9 +94,10 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
                 return Err(Failure::NotConfirmed);
             }
             let volume = once_closed(|| client.roll_back_volume(&name)).await.about("snapshot", &name)?;
-            Ok(describe_changed(client, &volume, as_json, "rolled back").await)
+            describe_changed(client, &volume, as_json, "rolled back").await
         }
-    }
+    };
+    Ok(text.into())
 }
 
 fn list_json(snapshots: &[SnapshotStatus]) -> String {

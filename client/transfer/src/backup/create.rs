@@ -215,6 +215,8 @@ impl Run<'_> {
     /// Makes the checks of `save`, and returns its decisions.
     async fn foresee(&self) -> Result<Vec<Planned>, TransferError> {
         let (mut catalog, points) = self.next_points().await?;
+        let names = Vec::from_iter(self.options.volumes.iter().map(|volume| self.snapshot_name(volume)));
+        source::check_snapshots(self.client, &names).await?;
         let now_unix_ms = super::now_unix_ms();
         let points = Vec::from_iter(
             points

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use xsan_client::{Change, ChangesError, ChangesReader};
 use xsan_protocol::error::Code;
 
-use super::calendar::Calendar;
+use super::Calendar;
 use super::packing::{Seal, pack, sha256, unpack};
 use super::repository::Repository;
 use super::stored::FILE_BYTES_MAX;

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use xsan_client::ControlClient;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Hold, HoldMode, VolumeStatus};
+use xsan_protocol::selection::Patterns;
 
 use super::source;
 use crate::error::TransferError;
@@ -28,6 +29,12 @@ pub struct Selection {
     /// All volumes, file systems and buckets whose names begin with one of these.
     pub prefixes: Vec<String>,
     pub all: bool,
+}
+
+impl Selection {
+    pub fn patterns(&self) -> Patterns<'_> {
+        Patterns { pools: &self.pools, prefixes: &self.prefixes, all: self.all }
+    }
 }
 
 /// Sources that have got no point, and why.
@@ -148,12 +155,7 @@ pub async fn resolve(
         }
         found.named.push(name);
     }
-    if !needs_list
-        && parents.is_empty()
-        && !selection.all
-        && selection.pools.is_empty()
-        && selection.prefixes.is_empty()
-    {
+    if !needs_list && parents.is_empty() && selection.patterns().is_empty() {
         found.sets.extend(Some(found.named.clone()).filter(|named| !named.is_empty()));
         return Ok(found);
     }
@@ -208,9 +210,7 @@ impl Resolver<'_> {
             {
                 self.monitor.warn(format_args!("no name begins with {prefix}"));
             }
-            all.retain(|name| {
-                selection.all || selection.prefixes.iter().any(|prefix| name.starts_with(prefix))
-            });
+            all.retain(|name| selection.patterns().cover(name));
             wanted.extend(all);
         }
         let direct_count = wanted.len();

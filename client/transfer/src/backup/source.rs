@@ -129,7 +129,7 @@ pub async fn stores_and_buckets(client: &ControlClient) -> Result<Vec<String>, T
     Ok(files.chain(buckets.filter_map(|one| Some(format!("{}/", one.bucket?.name)))).collect())
 }
 
-fn like_volumes(snapshots: Vec<FileSnapshot>) -> impl Iterator<Item = SnapshotStatus> {
+pub fn like_volumes(snapshots: Vec<FileSnapshot>) -> impl Iterator<Item = SnapshotStatus> {
     snapshots.into_iter().map(|FileSnapshot { name, created_unix_ms, identity, .. }| SnapshotStatus {
         snapshot: Some(Volume { name: name.replacen('@', ":@", 1), created_unix_ms, ..Volume::default() }),
         // Another cluster has the same identities.
@@ -172,11 +172,17 @@ pub async fn all_snapshots(client: &ControlClient) -> Result<Vec<SnapshotStatus>
     Ok(all)
 }
 
+fn of_volumes(snapshots: &[String]) -> Vec<String> {
+    snapshots
+        .iter()
+        .filter(|name| file_snapshot(name).is_none() && bucket_mark(name).is_none())
+        .cloned()
+        .collect()
+}
+
 /// Takes the snapshots of all volumes at one point, and then those of the file systems.
 pub async fn take_snapshots(client: &ControlClient, names: &[String]) -> Result<(), TransferError> {
-    let of_volumes = Vec::from_iter(
-        names.iter().filter(|name| file_snapshot(name).is_none() && bucket_mark(name).is_none()).cloned(),
-    );
+    let of_volumes = of_volumes(names);
     if !of_volumes.is_empty() {
         let volumes = Vec::from_iter(of_volumes.iter().filter_map(|name| Some(name.rsplit_once('@')?.0)));
         client.create_snapshots(&of_volumes).await.about("volume", &volumes.join(", "))?;
@@ -188,6 +194,16 @@ pub async fn take_snapshots(client: &ControlClient, names: &[String]) -> Result<
         ObjectClient::new(client).bucket(name).mark(mark, false).await?;
     }
     Ok(())
+}
+
+/// Asks whether `take_snapshots` would be refused. A cluster of an earlier release cannot tell.
+pub async fn check_snapshots(client: &ControlClient, names: &[String]) -> Result<(), TransferError> {
+    if FeatureLevel::from_message(client.get_map_of_nodes().await?.feature_level) < FeatureLevel::WHOLE_COPIES
+    {
+        return Ok(());
+    }
+    let of_files = Vec::from_iter(names.iter().filter_map(|name| file_snapshot(name)));
+    client.check_snapshots(&of_volumes(names), &of_files).await.about("snapshot", &names.join(" "))
 }
 
 pub async fn delete_snapshot(client: &ControlClient, name: &str) -> Result<(), TransferError> {

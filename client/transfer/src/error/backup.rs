@@ -43,7 +43,7 @@ pub enum BackupError {
     KeyRestless { name: String, key: String },
     #[error("libvirt pool {pool}: it does not exist; xsan-cli libvirt list-pools shows the pools")]
     PoolMissing { pool: String },
-    #[error("backup: it selects no volume, file system or bucket")]
+    #[error("selection: it has no volume, file system or bucket")]
     NothingSelected,
     #[error("policy {policy}: it does not exist")]
     PolicyMissing { policy: String },
@@ -77,7 +77,7 @@ impl BackupError {
         match self {
             Self::PlaceInvalid => "--repository".to_owned(),
             Self::PoolMissing { pool } => format!("libvirt pool {pool}"),
-            Self::NothingSelected => "backup".to_owned(),
+            Self::NothingSelected => "selection".to_owned(),
             Self::SnapshotDeleted { snapshot } => format!("snapshot {snapshot}"),
             Self::LostData { volume, .. } | Self::OnlyForBuckets { volume } => describe(volume),
             Self::VolumeExists { volume } => format!("volume {volume}"),

@@ -44,7 +44,7 @@ enum Subject {
 fn subjects(state: &ClusterState) -> Vec<Subject> {
     let peers = state.roster().peers.iter().map(|peer| Subject::Peer(peer.name.clone()));
     let backups = (!state.catalog().backups.is_empty()).then_some(Subject::Backups);
-    peers.chain(state.mirrors().map(|mirror| Subject::Mirror(mirror.id))).chain(backups).collect()
+    peers.chain(state.mirrors().iter().map(|mirror| Subject::Mirror(mirror.id))).chain(backups).collect()
 }
 
 pub async fn run(context: &Context) {
@@ -79,8 +79,11 @@ async fn keep_hearing(context: Context, peer: String) {
             let is_failing_over = mirror.wants_promotion || mirror.role() == MirrorRole::Demoted;
             mirror.peer == peer && is_failing_over && mirror.link_problem.is_empty()
         };
-        let interval =
-            if context.handle.state().mirrors().any(is_urgent) { URGENT_INTERVAL } else { HEAR_INTERVAL };
+        let interval = if context.handle.state().mirrors().iter().any(is_urgent) {
+            URGENT_INTERVAL
+        } else {
+            HEAR_INTERVAL
+        };
         sleep(interval).await;
     }
 }
@@ -108,7 +111,7 @@ pub async fn hear(
             }
         }
         for summary in &reply.mirrors {
-            let own = state.mirror_with(summary.id);
+            let own = state.mirrors().with_id(summary.id);
             if own.is_some_and(|own| own.seen.as_ref() == Some(summary) && own.link_problem.is_empty()) {
                 continue;
             }
@@ -124,7 +127,7 @@ pub async fn hear(
             }
         }
     }
-    for mirror in before.mirrors().filter(|mirror| mirror.peer == peer) {
+    for mirror in before.mirrors().iter().filter(|mirror| mirror.peer == peer) {
         let problem = match &answer {
             Err(error) => error.to_string(),
             Ok(reply) if reply.mirrors.iter().any(|summary| summary.id == mirror.id) => {
@@ -160,7 +163,8 @@ fn workers(context: &Context, state: &ClusterState) -> Option<Vec<u32>> {
     let mut all = Vec::from_iter(state.catalog().processes.iter().map(|process| process.node).filter(is_up));
     all.sort_unstable();
     let stays = |node: &u32| {
-        !state.is_in_maintenance(NodeId(*node)) && state.departure(NodeId(*node)) == Departure::Stays
+        !state.nodes().is_in_maintenance(NodeId(*node))
+            && state.nodes().departure(NodeId(*node)) == Departure::Stays
     };
     if all.iter().any(stays) {
         all.retain(stays);
@@ -172,7 +176,7 @@ async fn keep_stepping(context: Context, id: u64) {
     let (mut states, mut last_role) = (context.handle.watch_state(), None);
     loop {
         let state = states.borrow_and_update().clone();
-        if let Some((mirror, workers)) = state.mirror_with(id).zip(workers(&context, &state)) {
+        if let Some((mirror, workers)) = state.mirrors().with_id(id).zip(workers(&context, &state)) {
             if last_role.replace(mirror.role()).is_some_and(|last| last != mirror.role()) {
                 let message = format!(
                     "this site is now {} for mirror {}, in term {}",

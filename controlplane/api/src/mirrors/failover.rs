@@ -20,7 +20,6 @@ use xsan_trust::Caller;
 use super::driver::hear;
 use super::{check_unmounted, commit, commit_when_idle, find_point, status_of, try_step};
 use crate::Context;
-use crate::buckets::newest;
 use crate::error::ApiError;
 use crate::observe::mirrors::point;
 use crate::peers::link::PeerLink;
@@ -58,9 +57,10 @@ pub async fn demote(
 ) -> Result<MirrorSummary, ApiError> {
     let DemoteMirrorRequest { id, term, force } = request;
     let missing = || StateError::MirrorNotFound { name: format!("{id:016x}") };
-    let state = newest(context).await;
+    let state = context.current().await?;
     let mirror = state
-        .mirror_with(id)
+        .mirrors()
+        .with_id(id)
         .filter(|mirror| Some(&mirror.peer) == caller.peer.as_ref())
         .ok_or_else(missing)?;
     if !force {
@@ -74,15 +74,15 @@ pub async fn demote(
         return Err(refused(mirror, "it is stopped, but not all nodes have confirmed that".to_owned()));
     }
     let state = context.handle.state();
-    Ok(state.summary(state.mirror_with(id).ok_or_else(missing)?))
+    Ok(state.summary(state.mirrors().with_id(id).ok_or_else(missing)?))
 }
 
 pub async fn promote(
     context: &Context,
     request: PromoteMirrorRequest,
 ) -> Result<PromoteMirrorReply, ApiError> {
-    let (state, mut link) = (newest(context).await, PeerLink::new(context));
-    let mirror = state.mirror(&request.name)?;
+    let (state, mut link) = (context.current().await?, PeerLink::new(context));
+    let mirror = state.mirrors().named(&request.name)?;
     if !request.force && !request.point.is_empty() {
         return Err(refused(
             mirror,
@@ -90,7 +90,7 @@ pub async fn promote(
         ));
     }
     let (heard, state) = hear_about(context, &mut link, mirror).await;
-    let mirror = state.mirror(&request.name)?;
+    let mirror = state.mirrors().named(&request.name)?;
     let mut reply = PromoteMirrorReply::default();
     if mirror.role() == MirrorRole::Primary {
         let used = mirror.point(mirror.promoted_from).map(|point| point.content().name.as_str());
@@ -185,7 +185,7 @@ async fn force(
     };
     if !context.handle.is_trial() {
         // A standby that has yielded names the term in which this site may already serve again.
-        let term = context.handle.state().mirror_with(mirror.id).map_or(0, |now| now.term);
+        let term = context.handle.state().mirrors().with_id(mirror.id).map_or(0, |now| now.term);
         commit_when_idle(context, (mirror.id, term), Step::ForcePromotion(force)).await?;
     }
     Ok(PromoteMirrorReply {
@@ -196,10 +196,10 @@ async fn force(
 }
 
 pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<RejoinMirrorReply, ApiError> {
-    let (name, state) = (&request.name, newest(context).await);
-    let (heard, state) = hear_about(context, &mut PeerLink::new(context), state.mirror(name)?).await;
+    let (name, state) = (&request.name, context.current().await?);
+    let (heard, state) = hear_about(context, &mut PeerLink::new(context), state.mirrors().named(name)?).await;
     heard?;
-    let mirror = state.mirror(name)?;
+    let mirror = state.mirrors().named(name)?;
     let common = state.common_point(mirror).map(|common| point(&state, common, unix_ms()));
     let members = volumes(mirror);
     let locked =
@@ -215,7 +215,8 @@ pub async fn rejoin(context: &Context, request: RejoinMirrorRequest) -> Result<R
     let mut states = context.handle.watch_state();
     let has_ended = |state: &ClusterState| {
         state
-            .mirror_with(mirror.id)
+            .mirrors()
+            .with_id(mirror.id)
             .is_none_or(|now| now.taking.is_none() || now.role() != MirrorRole::Diverged)
     };
     // The status below shows the outcome.

@@ -37,8 +37,9 @@ pub async fn expand(
         Some(state.map().volume_named(name)?.libvirt_pool.clone()).filter(|pool| !pool.is_empty())
     };
     selection.pools.extend(selection.volumes.iter().filter_map(|name| pool_of(name)));
-    let is_empty =
-        |name: &str| state.map().volume_named(name).is_some_and(|parent| state.is_unopened(parent.id));
+    let is_empty = |name: &str| {
+        state.map().volume_named(name).is_some_and(|parent| state.properties().is_unopened(parent.id))
+    };
     selection.volumes.retain(|name| pool_of(name).is_none() || !is_empty(name));
     for name in std::mem::take(&mut selection.guests) {
         let guest = find_guest(&name, true).await?;
@@ -85,7 +86,7 @@ pub async fn refresh(context: &Context) {
     loop {
         sleep(REFRESH_INTERVAL).await;
         let (state, mut problems) = (context.handle.state(), Vec::new());
-        for mirror in state.mirrors().filter(|mirror| mirror.role() == MirrorRole::Primary) {
+        for mirror in state.mirrors().iter().filter(|mirror| mirror.role() == MirrorRole::Primary) {
             for guest in &mirror.guests {
                 let Some(is_running) = runs_here(&state, mirror, guest, context.handle.node().0) else {
                     continue;
@@ -128,7 +129,7 @@ pub async fn definition(
     request: GetMirrorGuestRequest,
 ) -> Result<GuestDefinition, ApiError> {
     let state = newest(context).await;
-    let mirror = state.mirror(&request.name)?;
+    let mirror = state.mirrors().named(&request.name)?;
     let guests = match request.point.as_str() {
         "" => &mirror.guests,
         point => &find_point(&state, mirror, point)?.content().guests,

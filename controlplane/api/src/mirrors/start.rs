@@ -24,7 +24,7 @@ pub async fn ask_peers(context: &Context) {
             _ => sleep(RETRY_INTERVAL).await,
         }
     };
-    let waiting = state.mirrors().filter(|mirror| context.asked_peers.holds_back(mirror));
+    let waiting = state.mirrors().iter().filter(|mirror| context.asked_peers.holds_back(mirror));
     let peers = BTreeSet::from_iter(waiting.map(|mirror| mirror.peer.clone()));
     let asked = async {
         tokio::select! {

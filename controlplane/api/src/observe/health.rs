@@ -272,7 +272,7 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
         .map()
         .nodes
         .keys()
-        .any(|node| survey.state.is_in_maintenance(*node) && !survey.serves(*node));
+        .any(|node| survey.state.nodes().is_in_maintenance(*node) && !survey.serves(*node));
     match check {
         Check::GroupsUnavailable
             if holders.any(|one| survey.serves(one.node) && !survey.serves_member(one)) =>
@@ -482,7 +482,7 @@ fn check_scrubs(survey: &Survey, found: &mut Findings) {
     let (settings, state) = (survey.state.settings(), &survey.state);
     let (mut total, mut overdue, mut repaired, mut unrepaired) = (0, 0, 0, 0);
     for (pool, group) in state.groups() {
-        let scrubs = state.scrubs(group.id);
+        let scrubs = state.histories().scrubs(group.id);
         total += 1;
         overdue += u64::from(is_overdue(&settings, &scrubs, survey.unix_ms));
         let findings = scrubs.found();

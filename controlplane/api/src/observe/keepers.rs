@@ -42,7 +42,7 @@ impl Keepers {
             }
         }
         // A primary remembers only some damaged blocks, and none after a restart.
-        if incomplete == 0 && survey.state.scrubs(group.id).unrepaired_pages() > 0 {
+        if incomplete == 0 && survey.state.histories().scrubs(group.id).unrepaired_pages() > 0 {
             keepers.complete = keepers.complete.saturating_sub(1);
         }
         Some(keepers)

@@ -52,7 +52,7 @@ impl<'a> Losses<'a> {
         // Blocks that have moved already have the new lineage.
         let own = |lineage: Lineage| map.copied_from(lineage).unwrap_or(lineage);
         for (_, group) in survey.state.groups() {
-            let mut list = survey.state.damage(group.id).to_vec();
+            let mut list = survey.state.histories().damage(group.id).to_vec();
             let primary = group.primary.and_then(|node| survey.answers.get(&node)?.status.data.as_ref());
             let reported = primary.iter().flat_map(|data| &data.damage).filter(|one| one.group == group.id.0);
             reported.flat_map(|one| &one.blocks).for_each(|pages| add_lost_pages(&mut list, *pages));
@@ -84,6 +84,6 @@ impl<'a> Losses<'a> {
 
     /// Whether a scrub has counted lost pages that may belong to a lineage, and no list names their blocks.
     pub fn may_have_lost(&self, group: GroupId, lineage: Lineage) -> bool {
-        !self.listed.contains(&group) && self.survey.state.scrubs(group).may_have_lost(lineage)
+        !self.listed.contains(&group) && self.survey.state.histories().scrubs(group).may_have_lost(lineage)
     }
 }

@@ -80,6 +80,8 @@ pub fn status(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> MirrorStat
         is_paused_by_peer: mirror.peer_in_term().is_some_and(|seen| seen.is_paused()),
         members: mirror.members.iter().map(member).collect(),
         pools: mirror.pools.clone(),
+        patterns: mirror.patterns.clone(),
+        exceptions: state.mirror_exceptions(mirror),
         guests: mirror.guests.iter().map(|guest| guest.name.clone()).collect(),
         points: mirror.points.iter().map(|one| point(state, one, unix_ms)).collect(),
         newest,
@@ -167,7 +169,7 @@ fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check,
 /// Returns the check, the object and the message of each finding.
 pub(super) fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
     let (state, unix_ms, mut found) = (&survey.state, survey.unix_ms, Vec::new());
-    for mirror in state.mirrors() {
+    for mirror in state.mirrors().iter() {
         let object = format!("mirror {}", mirror.name);
         found.extend(
             of_mirror(state, mirror, unix_ms).into_iter().map(|(check, text)| (check, object.clone(), text)),

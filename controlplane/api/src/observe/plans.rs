@@ -102,7 +102,7 @@ fn add_losses(plan: &mut proto::NodePlan, survey: &Survey, node: NodeId, mut los
 
 /// Returns the groups whose cold data needs the fragments of `node`, even if all other nodes come back.
 fn cold_lost(survey: &Survey, node: NodeId) -> Vec<GroupId> {
-    survey.state.undecodable_without(node, |other| survey.state.departure(other) != Departure::Lost)
+    survey.state.undecodable_without(node, |other| survey.state.nodes().departure(other) != Departure::Lost)
 }
 
 /// Returns the groups with fragments on `node` that have too few live, complete keepers on the other nodes that stay.
@@ -274,7 +274,7 @@ pub(super) fn plan(survey: &Survey, node: &Node) -> proto::NodePlan {
 /// Nodes in maintenance are included, because they will return.
 fn others(survey: &Survey, node: NodeId) -> Vec<Candidate> {
     let state = &*survey.state;
-    let is_down = |other: &NodeId| !survey.serves(*other) && !state.is_in_maintenance(*other);
+    let is_down = |other: &NodeId| !survey.serves(*other) && !state.nodes().is_in_maintenance(*other);
     let down = state.map().nodes.keys().copied().filter(is_down);
     state.candidates(&down.chain([node]).collect::<BTreeSet<_>>())
 }
@@ -346,7 +346,7 @@ fn mean_replica_bytes<'a>(survey: &Survey, nodes: impl IntoIterator<Item = &'a N
 /// Returns the groups that only `node` certainly has completely, apart from lost nodes.
 /// A member that has only just joined may lack the latest writes.
 fn groups_held_alone(survey: &Survey, node: NodeId) -> Vec<GroupId> {
-    let goes = |other: NodeId| other == node || survey.state.departure(other) == Departure::Lost;
+    let goes = |other: NodeId| other == node || survey.state.nodes().departure(other) == Departure::Lost;
     let alone = survey.state.groups().filter(|(_, group)| {
         group.holders().any(|member| member.node == node) && group.holders().all(|member| goes(member.node))
     });
@@ -356,7 +356,7 @@ fn groups_held_alone(survey: &Survey, node: NodeId) -> Vec<GroupId> {
 /// Returns the groups that have other copies, none of which is both complete and on a serving node.
 /// The other copies are on nodes that are down, or have lost writes.
 fn groups_in_doubt(survey: &Survey, node: NodeId) -> BTreeSet<GroupId> {
-    let stays = |other: NodeId| other != node && survey.state.departure(other) != Departure::Lost;
+    let stays = |other: NodeId| other != node && survey.state.nodes().departure(other) != Departure::Lost;
     let groups = survey.state.groups().filter(|(_, group)| {
         let mut others = group.holders().filter(|member| stays(member.node)).peekable();
         let holds = group.holders().any(|member| member.node == node);

@@ -147,7 +147,7 @@ impl Count {
     /// The points of a mirror belong to the operator. Beside them, no more counts than the tenant can read.
     fn of_lineage(&self, state: &ClusterState, lineage: Lineage, own: &[&Volume]) -> Option<u64> {
         let all = self.of_layers(state, lineage, own)?;
-        let is_point = |one: &Volume| one.snapshot_of.is_some() && state.mirror_of(one.id).is_some();
+        let is_point = |one: &Volume| one.snapshot_of.is_some() && state.mirrors().of(one.id).is_some();
         if !own.iter().any(|one| is_point(one)) {
             return Some(all);
         }

@@ -144,7 +144,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         };
         let worst = worst.entry(pool.id).or_default();
         *worst = state.max(*worst);
-        let scrubs = survey.state.scrubs(group.id);
+        let scrubs = survey.state.histories().scrubs(group.id);
         if scrubs.found().lost_pages > 0 || scrubs.found().differences > 0 {
             damaged.push((group.id, scrubs));
         }
@@ -228,10 +228,10 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         saved_bytes: None,
         has_lost_data: false,
         footprint: None,
-        accepted_losses: state.accepted_losses(volume.id),
+        accepted_losses: state.properties().accepted_losses(volume.id),
         nvme_hosts: state.exported_to(volume),
         uses: Vec::new(),
-        was_recovered: state.is_recovered(),
+        was_recovered: state.nodes().is_recovered(),
     }
 }
 
@@ -329,7 +329,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         |holds: &dyn Fn(&Group) -> bool| state.groups().filter(|(_, group)| holds(group)).count() as u32;
     let member =
         |learner: bool| count(&|group| group.member(node.id).is_some_and(|member| member.learner == learner));
-    let departure = state.departure(node.id);
+    let departure = state.nodes().departure(node.id);
     // A dead host loses its lease before its last beat is too old. Its data process is not to blame then.
     let is_recent = |age_ms| u128::from(age_ms) < LEASE.as_millis();
     let beats = health.is_some_and(|health| health.heard && health.heartbeat_age_ms.is_none_or(is_recent));
@@ -361,12 +361,12 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         stores,
         disks: answer.map(|answer| answer.disks.clone()).unwrap_or_default(),
         caches: data.map(|data| data.caches.clone()).unwrap_or_default(),
-        maintenance: state.is_in_maintenance(node.id),
+        maintenance: state.nodes().is_in_maintenance(node.id),
         leaving: departure != Departure::Stays,
         lost: departure == Departure::Lost,
         page: answer.map(|answer| answer.page.clone()).unwrap_or_default(),
-        voting: state.voting(node.id).into(),
-        fenced: state.is_fenced(node.id),
+        voting: state.nodes().voting(node.id).into(),
+        fenced: state.nodes().is_fenced(node.id),
         feature_level: levels::level_of(survey, node.id).map(FeatureLevel::number),
     }
 }

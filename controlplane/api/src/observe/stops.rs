@@ -26,7 +26,7 @@ fn stopped_groups(survey: &Survey, node: &Node) -> Vec<GroupId> {
         other != id
             && survey.serves(other)
             && survey.doubt(other).is_none()
-            && !state.is_in_maintenance(other)
+            && !state.nodes().is_in_maintenance(other)
     };
     let mut stopped = BTreeSet::from_iter(state.stopped_without(id, stays));
     stopped.extend(cold_in_doubt(survey, id, stays));
@@ -129,9 +129,9 @@ pub fn maintenance(survey: &Survey, node: &Node, request: &proto::SetMaintenance
 /// `may_hand_over`: nodes without a vote count in place of these.
 pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
     let (margin, nodes) = (Margin::of(survey), survey.state.map().nodes.values());
-    let rests = |other: &Node| other.id == node.id || survey.state.is_in_maintenance(other.id);
+    let rests = |other: &Node| other.id == node.id || survey.state.nodes().is_in_maintenance(other.id);
     let is_spare = |other: &&Node| {
-        !other.voter && !rests(other) && margin.works(other) && !survey.state.avoids(other.id)
+        !other.voter && !rests(other) && margin.works(other) && !survey.state.nodes().avoids(other.id)
     };
     let resting = margin.voters.iter().filter(|other| rests(other)).count();
     let handed = if may_hand_over { nodes.filter(is_spare).count().min(resting) } else { 0 };

@@ -148,7 +148,7 @@ impl Survey {
     /// `placement::View::has_everything` applies the same rule.
     pub fn has_everything(&self, group: GroupId, holder: &Member) -> bool {
         let data = self.state.map().nodes.get(&holder.node).and_then(|node| node.data.as_ref());
-        let is_whole = !holder.damaged && !self.state.is_damaged(holder.node, group);
+        let is_whole = !holder.damaged && !self.state.nodes().is_damaged(holder.node, group);
         let kept = |data: &DataProcess| {
             data.incarnation == holder.incarnation || data.boot_id == holder.boot_id && is_whole
         };

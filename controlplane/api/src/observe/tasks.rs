@@ -128,7 +128,7 @@ impl Progress {
             let behind = usage.used_bytes(volume);
             add(TaskKind::Erase.id(volume.id.0), since.0, behind, None);
         }
-        for node in map.nodes.keys().filter(|node| state.departure(**node) != Departure::Stays) {
+        for node in map.nodes.keys().filter(|node| state.nodes().departure(**node) != Departure::Stays) {
             // The map drops the replicas of a node that is down, long before they are rebuilt.
             let is_left = |(pool, group): &(&Pool, &Group)| {
                 group.member(*node).is_some() || group.acting().count() < pool.replica_count.into()
@@ -222,7 +222,7 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
         TaskStatus { percent: None, ..status }
     });
     let removals =
-        map.nodes.values().filter(|node| state.departure(node.id) != Departure::Stays).map(|node| {
+        map.nodes.values().filter(|node| state.nodes().departure(node.id) != Departure::Stays).map(|node| {
             let (object, detail) =
                 (format!("node {}", node.name), "its replicas go to other nodes".to_owned());
             own(

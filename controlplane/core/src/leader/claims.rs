@@ -81,7 +81,8 @@ fn decide(
         // An owner without attachments had a data process that died, and has not come back.
         // An idle client comes back later, unless its node is dead.
         let is_expected = state.clients().absent(volume).any(|client| !is_gone(NodeId(client.node)));
-        let is_free = volume.attached_nodes.is_empty() && !state.is_reserved(claim.volume) && !is_expected;
+        let is_free =
+            volume.attached_nodes.is_empty() && !state.properties().is_reserved(claim.volume) && !is_expected;
         return if is_late { end(is_free) } else { None };
     }
     if is_known(now, state, leases, claim.since) { end(true) } else { None }

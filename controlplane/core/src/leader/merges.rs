@@ -49,7 +49,7 @@ pub fn is_searched(
     searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
 ) -> bool {
     let is_searched = |group| {
-        let needed = since.max(state.primary_since(group));
+        let needed = since.max(state.histories().primary_since(group));
         let Some(group) = state.map().groups.get(&group) else { return false };
         let primary = group.primary.and_then(|primary| group.member(primary));
         // The primary may still be named with an earlier run of its data process.

@@ -42,7 +42,7 @@ impl Services {
         };
         let is_wanted = |process: &MetaProcess| {
             let node = NodeId(process.node);
-            !state.is_in_maintenance(node) && state.departure(node) == Departure::Stays
+            !state.nodes().is_in_maintenance(node) && state.nodes().departure(node) == Departure::Stays
         };
         let load = |process: &MetaProcess| stores.iter().filter(|store| store.node == process.node).count();
         let up = || state.catalog().processes.iter().filter(|process| health(process) == Health::Up);

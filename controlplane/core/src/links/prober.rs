@@ -195,7 +195,8 @@ impl Prober {
             return Vec::new();
         }
         let interval = self.idle_interval(now, state);
-        let peers = || state.map().nodes.values().filter(|node| node.id != own && !state.is_fenced(node.id));
+        let peers =
+            || state.map().nodes.values().filter(|node| node.id != own && !state.nodes().is_fenced(node.id));
         let last = |node: &Node| self.rounds.get(&node.id).copied();
         let mut idle = Vec::from_iter(peers().map(|node| (last(node), node.id)));
         idle.retain(|(last, _)| last.is_none_or(|last| now.since(last) + PROBE_TICK / 2 >= interval));

@@ -50,7 +50,8 @@ fn hand_over_primary(view: &View<'_>, group: &Group, counts: &PrimaryCounts) -> 
     let primary = group.primary.filter(|primary| group.is_settled() && view.should_hand_over(*primary))?;
     let able = |member: &&Member| {
         let up = view.nodes.get(&member.node).is_some_and(|node| node.health == Health::Up);
-        up && view.member_state(member) == MemberState::Live && !view.state.is_in_maintenance(member.node)
+        up && view.member_state(member) == MemberState::Live
+            && !view.state.nodes().is_in_maintenance(member.node)
     };
     let able = || {
         group
@@ -65,7 +66,7 @@ fn hand_over_primary(view: &View<'_>, group: &Group, counts: &PrimaryCounts) -> 
     let to = counts
         .least(quick().filter(|node| !view.is_poor_primary(*node)))
         .or_else(|| counts.least(quick()))
-        .or_else(|| counts.least(able().filter(|_| view.state.is_in_maintenance(primary))))?;
+        .or_else(|| counts.least(able().filter(|_| view.state.nodes().is_in_maintenance(primary))))?;
     Some(GroupChange {
         group: group.id,
         expected: group.epoch,
@@ -99,7 +100,8 @@ fn continue_without_lost_nodes(view: &View<'_>, group: &Group) -> Option<GroupCh
         members = sources(newcomers_with_losses(view, group)?);
     }
     let is_only_fenced = |member: &Member| {
-        view.state.is_fenced(member.node) && view.state.departure(member.node) != Departure::Lost
+        view.state.nodes().is_fenced(member.node)
+            && view.state.nodes().departure(member.node) != Departure::Lost
     };
     if members.iter().all(|member| member.damaged)
         && group.holders().chain(group.newcomers()).any(is_only_fenced)

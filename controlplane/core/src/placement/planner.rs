@@ -194,8 +194,8 @@ impl Planner {
     ///
     /// Time in maintenance does not count, unless the node is leaving the cluster. A fenced node is out at once.
     fn mark_out(&mut self, now: BootTime, state: &ClusterState, gone: &BTreeSet<NodeId>) {
-        let stays = |node: NodeId| state.departure(node) == Departure::Stays;
-        let waits = |node: NodeId| state.is_in_maintenance(node) && stays(node);
+        let stays = |node: NodeId| state.nodes().departure(node) == Departure::Stays;
+        let waits = |node: NodeId| state.nodes().is_in_maintenance(node) && stays(node);
         let counts = |node: &NodeId| gone.contains(node) && !waits(*node);
         self.gone_since.retain(|node, _| counts(node));
         gone.iter().filter(|node| counts(node)).for_each(|node| {
@@ -203,7 +203,7 @@ impl Planner {
         });
         let interval = state.settings().down_out_interval;
         let long = self.gone_since.iter().filter(|(_, since)| now.since(**since) >= interval);
-        let fenced = gone.iter().filter(|node| state.is_fenced(**node));
+        let fenced = gone.iter().filter(|node| state.nodes().is_fenced(**node));
         self.out = long.map(|(node, _)| node).chain(fenced).copied().collect();
     }
 }

@@ -245,7 +245,7 @@ impl Cluster {
 
     fn set_maintenance(&mut self, node: NodeId, on: bool) {
         self.state.apply(&Command::SetMaintenance(SetMaintenance { node: node.0, on, force: true }));
-        assert_eq!(self.state.is_in_maintenance(node), on);
+        assert_eq!(self.state.nodes().is_in_maintenance(node), on);
     }
 
     fn leave(&mut self, node: NodeId, departure: Departure) {

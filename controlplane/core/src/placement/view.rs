@@ -73,12 +73,15 @@ impl View<'_> {
 
     /// Counts acting members that are not in maintenance. A member in maintenance may stop at any time.
     pub fn serving(&self, members: &[Member]) -> usize {
-        members.iter().filter(|member| !member.learner && !self.state.is_in_maintenance(member.node)).count()
+        members
+            .iter()
+            .filter(|member| !member.learner && !self.state.nodes().is_in_maintenance(member.node))
+            .count()
     }
 
     /// Whether another node should be preferred as primary.
     pub fn is_poor_primary(&self, node: NodeId) -> bool {
-        self.state.avoids(node) || self.is_slow(node)
+        self.state.nodes().avoids(node) || self.is_slow(node)
     }
 
     /// Whether broken links make `node` a worse primary than the present one.
@@ -88,7 +91,7 @@ impl View<'_> {
 
     /// Whether the node should hand over its primaries to any other node that can lead.
     pub fn should_hand_over(&self, node: NodeId) -> bool {
-        self.state.is_in_maintenance(node) || self.is_slow(node)
+        self.state.nodes().is_in_maintenance(node) || self.is_slow(node)
     }
 
     /// Whether `member` may leave the acting set of `group`.
@@ -100,7 +103,8 @@ impl View<'_> {
             MemberState::Gone | MemberState::Restarted => true,
             MemberState::Live | MemberState::Failed => {
                 let confirmed = self.nodes.get(&member.node).map_or(MapVersion(0), |node| node.confirmed);
-                group.primary != Some(member.node) && confirmed >= self.state.primary_since(group.id)
+                group.primary != Some(member.node)
+                    && confirmed >= self.state.histories().primary_since(group.id)
             }
         }
     }
@@ -125,7 +129,7 @@ impl View<'_> {
             incarnation: data.incarnation,
             boot_id: data.boot_id,
             learner,
-            damaged: self.state.is_damaged(node, group),
+            damaged: self.state.nodes().is_damaged(node, group),
         })
     }
 
@@ -156,8 +160,8 @@ impl View<'_> {
 
     /// Whether the operator declared the member's node lost, or recovered without it, and the node is in fact gone.
     pub fn is_declared_lost(&self, member: &Member) -> bool {
-        let is_declared =
-            self.state.departure(member.node) == Departure::Lost || self.state.is_fenced(member.node);
+        let is_declared = self.state.nodes().departure(member.node) == Departure::Lost
+            || self.state.nodes().is_fenced(member.node);
         is_declared && self.member_state(member) == MemberState::Gone
     }
 
@@ -185,12 +189,12 @@ impl View<'_> {
     /// From level `SPACE` on, every member that may stay is a target.
     /// A member is no target if its store lacks space for the rest of the copy.
     pub fn is_abandoned_copy(&self, member: &Member) -> bool {
-        let stays = self.state.departure(member.node) == Departure::Stays;
+        let stays = self.state.nodes().departure(member.node) == Departure::Stays;
         self.state.feature_level() >= FeatureLevel::SPACE && stays && !self.is_slow(member.node)
     }
 
     pub fn is_damaged(&self, group: GroupId, member: &Member) -> bool {
-        member.damaged || self.state.is_damaged(member.node, group)
+        member.damaged || self.state.nodes().is_damaged(member.node, group)
     }
 
     pub fn is_target(&self, group: GroupId, node: NodeId) -> bool {

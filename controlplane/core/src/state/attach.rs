@@ -52,7 +52,7 @@ impl ClusterState {
 
     /// Whether a snapshot, an open, a lock, a move or a path waits for a map as new as `version`.
     pub fn has_work_awaiting(&self, version: MapVersion) -> bool {
-        self.freezes.iter().any(|freeze| version >= freeze.since)
+        self.freezes.all().iter().any(|freeze| version >= freeze.since)
             || self.claims().iter().any(|claim| version >= claim.since)
             || self.locks.claims().iter().any(|claim| version >= claim.since)
             || self.map.moves.values().any(|one| version >= one.since && !one.stage.is_split())
@@ -99,13 +99,8 @@ impl ClusterState {
         }
     }
 
-    /// Whether only the present owner may open the volume, however long that takes.
-    pub fn is_reserved(&self, volume: VolumeId) -> bool {
-        self.volumes.get(&volume).is_some_and(|private| private.is_reserved)
-    }
-
     fn reserve(&mut self, volume: VolumeId, is_reserved: bool) {
-        self.volumes.entry(volume).or_default().is_reserved = is_reserved;
+        self.volumes.edit(volume).is_reserved = is_reserved;
     }
 
     /// The error for an open that was refused, because another owner has the volume.
@@ -173,7 +168,7 @@ impl ClusterState {
             self.list_old_tokens(id);
             self.maybe_choose_home(id, node, touched);
         }
-        if self.is_reserved(id) {
+        if self.volumes.is_reserved(id) {
             self.reserve(id, false);
             touched.volumes.insert(id);
         }
@@ -216,7 +211,7 @@ impl ClusterState {
         let Some(node) = node.filter(|node| granted && self.is_registered(*node, claim.incarnation)) else {
             return Ok(Reply::Done);
         };
-        let is_reserved = self.is_reserved(id);
+        let is_reserved = self.volumes.is_reserved(id);
         let is_taken = |volume: &Volume| {
             (is_reserved || !volume.attached_nodes.is_empty()) && is_owned_by_other(volume, owner)
         };

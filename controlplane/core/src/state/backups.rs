@@ -11,6 +11,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::limits::BACKUP_SCHEDULES_MAX;
 use xsan_formats::proto::backup_command::Step;
 use xsan_formats::proto::{BackupCommand, BackupPlan, BackupResult, BackupSchedule, FormerSource, Worker};
+use xsan_formats::retention::Period;
 
 use super::command::{Command, CommandError, Reply};
 use super::error::StateError;
@@ -28,7 +29,7 @@ const RETRY_MS: u64 = 10 * 60_000;
 const DOUBLINGS_MAX: u32 = 6;
 
 fn is_due(schedule: &BackupSchedule, plan: &BackupPlan, unix_ms: u64) -> bool {
-    let period = |unix_ms: u64| unix_ms.saturating_sub(plan.phase_ms) / plan.every_ms.max(1);
+    let period = |unix_ms: u64| Period::Every(plan.every_ms).number(unix_ms.saturating_sub(plan.phase_ms));
     let begun = schedule.begun_unix_ms;
     let pause = RETRY_MS << schedule.failures.saturating_sub(1).min(DOUBLINGS_MAX);
     begun == 0
@@ -119,7 +120,9 @@ impl ClusterState {
                     version,
                 }));
             }
-            if let Some(plan) = self.catalog.backups[index].plan.as_ref().filter(|plan| plan.has_patterns()) {
+            if let Some(plan) =
+                self.catalog.backups[index].plan.as_ref().filter(|plan| !plan.patterns().is_empty())
+            {
                 let has_left = |(old, new): &(&&str, &String)| {
                     let is_named = plan.volumes.iter().any(|name| name == **old);
                     !new.is_empty()
@@ -155,7 +158,7 @@ impl ClusterState {
         let is_bucket = plan.repository.contains("://");
         let problem = match () {
             () if prost::Message::encoded_len(plan) > PLAN_BYTES_MAX => "its options are too long",
-            () if plan.volumes.is_empty() && !plan.has_patterns() => "it names nothing to save",
+            () if plan.volumes.is_empty() && plan.patterns().is_empty() => "it names nothing to save",
             () if plan.prefixes.iter().any(String::is_empty) => {
                 "a prefix is empty; give --all to save everything"
             }

@@ -95,8 +95,9 @@ impl ClusterState {
     ) {
         let was_expected = self.has_absent_clients(id);
         self.clients.forget(id, is_meant, touched);
-        let is_wanted =
-            self.has_absent_clients(id) || self.is_reserved(id) || self.holds.valid(id).next().is_some();
+        let is_wanted = self.has_absent_clients(id)
+            || self.volumes.is_reserved(id)
+            || self.holds.valid(id).next().is_some();
         if was_expected && !is_wanted && self.map.volumes[&id].attached_nodes.is_empty() {
             self.map.volumes[&id].owner.clear();
         }

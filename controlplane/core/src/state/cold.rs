@@ -101,7 +101,7 @@ impl ClusterState {
         if self.map.pools[&self.destination(volume)].code.is_none() || metadata.contains(&volume.lineage) {
             return 0;
         }
-        let follows = self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy);
+        let follows = self.volumes.get(volume.id).follows_policy;
         if !follows && volume.cold_after_ms != 0 {
             return volume.cold_after_ms;
         }

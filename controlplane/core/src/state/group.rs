@@ -4,6 +4,8 @@
 //! `Group::former` keeps the last settled acting set until the new epoch is settled.
 //! `Group::dropped` keeps members that joined since that epoch and no longer act.
 
+mod table;
+
 use std::collections::BTreeSet;
 
 use xsan_formats::feature::FeatureLevel;
@@ -15,6 +17,7 @@ use xsan_formats::mutation::Mutation;
 use super::command::{DataFlushed, GroupChange, ReconfigureGroups, Reply};
 use super::error::StateError;
 use super::{ClusterState, Departure, Touched};
+pub use table::Histories;
 
 impl ClusterState {
     /// Applies the changes of a batch whose group is still at the expected epoch.
@@ -69,7 +72,7 @@ impl ClusterState {
             .copied()
             .collect();
         if group.primary != change.primary {
-            self.primary_since.insert(change.group, version);
+            self.histories.on_takeover(change.group, version);
         }
         let identity = |member: &Member| (member.node, member.store, member.incarnation);
         let before: BTreeSet<_> = group.acting().map(identity).collect();
@@ -109,12 +112,13 @@ impl ClusterState {
     fn have_all_lost(&self, change: &GroupChange) -> bool {
         self.map.groups[&change.group].holders().all(|holder| {
             let data = self.map.nodes.get(&holder.node).and_then(|node| node.data.as_ref());
-            let is_damaged = holder.damaged || self.is_damaged(holder.node, change.group);
+            let is_damaged = holder.damaged || self.nodes.is_damaged(holder.node, change.group);
             let stays = change.members.iter().any(|member| member.node == holder.node);
             let acts = change.members.iter().any(|member| member.store == holder.store && !member.learner);
-            let is_flushed =
-                acts && holder.boot_id != BootId(0) && self.has_flushed(holder.node, holder.incarnation);
-            self.departure(holder.node) == Departure::Lost && !stays
+            let is_flushed = acts
+                && holder.boot_id != BootId(0)
+                && self.nodes.has_flushed(holder.node, holder.incarnation);
+            self.nodes.departure(holder.node) == Departure::Lost && !stays
                 || data.is_some_and(|data| {
                     data.incarnation != holder.incarnation
                         && (data.boot_id != holder.boot_id && !is_flushed || is_damaged)
@@ -133,17 +137,11 @@ impl ClusterState {
         let is_stopped = |holder: &Member| holder.node == node && holder.incarnation.0 == command.incarnation;
         let is_due = self.feature_level() >= FeatureLevel::GUARDS
             && self.map.groups.values().any(|group| group.holders().any(is_stopped));
-        let private = self.nodes.get_mut(&node).ok_or(StateError::NodeNotFound { node })?;
+        self.node(node)?;
         if is_due {
-            private.flushed = command.incarnation;
-            touched.nodes.insert(node);
+            self.nodes.set_flushed(node, Incarnation(command.incarnation), touched);
         }
         Ok(Reply::Done)
-    }
-
-    /// Whether this data process is known to have flushed all stores when it stopped.
-    fn has_flushed(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.nodes.get(&node).is_some_and(|private| private.flushed != 0 && private.flushed == incarnation.0)
     }
 
     fn check_change(&self, change: &GroupChange) -> Result<(), StateError> {
@@ -173,7 +171,7 @@ impl ClusterState {
 
     /// Inserts a group of a new pool.
     pub(super) fn insert_group(&mut self, group: Group, touched: &mut Touched) {
-        self.primary_since.insert(group.id, self.next_version());
+        self.histories.on_takeover(group.id, self.next_version());
         touched.groups.insert(group.id);
         self.map.groups.insert(group.id, group);
     }

@@ -112,7 +112,7 @@ impl ClusterState {
         let Some(old) = self.current_pools().find(is_meant).cloned() else { return Ok(Reply::Done) };
         self.check_keepers_fit(&format!("pool {}", old.id), &old)?;
         let new = self.add_pool(&Pool { group_count, ..old.clone() }, touched)?;
-        self.inherit_scrubs(&self.map.pools[&new].clone(), &old);
+        self.histories.inherit_scrubs(&self.map.pools[&new].clone(), &old);
         Ok(Reply::Done)
     }
 

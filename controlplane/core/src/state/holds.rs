@@ -82,7 +82,7 @@ impl ClusterState {
         self.holds.end(id, node, command.run, touched);
         if was_owner
             && self.holds.valid(id).next().is_none()
-            && !self.is_reserved(id)
+            && !self.volumes.is_reserved(id)
             && let Some(volume) = self.map.volumes.get_mut(&id)
             && volume.attached_nodes.is_empty()
         {

@@ -53,7 +53,7 @@ impl ClusterState {
     /// Whether a volume follows a policy with the locality `home`.
     fn wants_home(&self, volume: &Volume) -> bool {
         self.policies.recorded(&volume.policy).is_some_and(|policy| policy.locality == Locality::Home)
-            && self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy)
+            && self.volumes.get(volume.id).follows_policy
             && !is_internal(&volume.name)
     }
 
@@ -95,7 +95,7 @@ impl ClusterState {
     fn has_store_for(&self, pool: &Pool, node: NodeId) -> bool {
         let data = self.map.nodes.get(&node).and_then(|node| node.data.as_ref());
         let mut stores = data.into_iter().flat_map(|data| &data.stores);
-        self.departure(node) == Departure::Stays
+        self.nodes.departure(node) == Departure::Stays
             && stores.any(|store| pool.may_use(store) && pool.media.includes(&store.media))
     }
 
@@ -179,10 +179,10 @@ impl ClusterState {
 
     /// Called before each new attachment. The first one of an empty volume makes `node` its home.
     pub(super) fn maybe_choose_home(&mut self, id: VolumeId, node: NodeId, touched: &mut Touched) {
-        if !self.volumes.get(&id).is_some_and(|private| private.is_unopened) {
+        if !self.volumes.get(id).is_unopened {
             return;
         }
-        self.volumes[&id].is_unopened = false;
+        self.volumes.edit(id).is_unopened = false;
         let volume = &self.map.volumes[&id];
         let Volume { lineage, created_unix_ms, .. } = *volume;
         let has_layers =
@@ -194,7 +194,7 @@ impl ClusterState {
         let wanted = self.possible_pool(at_home(&self.map.pools[&volume.pool], Some(node)));
         let mut created = Touched::default();
         let Ok(pool) = self.pool_for(&volume.name.clone(), &wanted, &mut created) else { return };
-        self.count_scrubs_from(&created, created_unix_ms);
+        self.histories.count_scrubs_from(&created, created_unix_ms);
         touched.add(created);
         self.map.volumes[&id].pool = pool;
     }

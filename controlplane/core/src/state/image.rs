@@ -13,19 +13,16 @@ use std::time::Duration;
 use prost::Message;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
-use xsan_formats::map::{Group, MapError, Move, Node, Pool, Volume, layer_message};
+use xsan_formats::map::{MapError, Move, Pool, Volume, layer_message};
 use xsan_formats::policy::Policy;
 use xsan_formats::proto;
-use xsan_formats::proto::LimitsChange;
 
 use super::attach::Claims;
-use super::command::{NewSnapshots, SettingsChange, milliseconds};
+use super::command::{SettingsChange, milliseconds};
 use super::roster::Identities;
-use super::scrub::GroupScrubs;
 use super::settings::FILL_LIMIT_PERCENT;
-use super::snapshots::Freeze;
 use super::tasks::Tasks;
-use super::{ClusterState, Departure, NextIds, NodePrivate, Touched, VolumePrivate, lineage_of};
+use super::{ClusterState, NextIds, Touched, lineage_of};
 use crate::timing::{GROUP_COUNT_DELAY, HOME_DELAY, LINK_TRUST_DELAY};
 
 /// The key of a record of the applied state.
@@ -102,7 +99,7 @@ impl ClusterState {
         records.extend(touched.roster.then(|| (Key::Roster, Some(self.roster().encode_to_vec()))));
         records.extend(touched.nvme.then(|| (Key::Nvme, Some(self.nvme.encode_to_vec()))));
         let mirror =
-            |number: &u32| (Key::Mirror(*number), self.mirrors.get(number).map(|one| one.encode_to_vec()));
+            |number: &u32| (Key::Mirror(*number), self.mirrors.numbered(*number).map(Message::encode_to_vec));
         records.extend(touched.mirrors.iter().map(mirror));
         records
     }
@@ -120,7 +117,7 @@ impl ClusterState {
             catalog: self.has_catalog(),
             roster: self.has_roster(),
             nvme: self.nvme.version != 0,
-            mirrors: self.mirrors.keys().copied().collect(),
+            mirrors: self.mirrors.iter().map(|mirror| mirror.number).collect(),
         }
     }
 
@@ -137,8 +134,8 @@ impl ClusterState {
             lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
             catalog: self.has_catalog().then(|| self.catalog().clone()),
             roster: self.has_roster().then(|| self.roster().clone()),
-            nvme: (self.nvme.version != 0).then(|| (*self.nvme).clone()),
-            mirrors: self.mirrors().cloned().collect(),
+            nvme: (self.nvme.version != 0).then(|| proto::NvmeTable::clone(&self.nvme)),
+            mirrors: self.mirrors.iter().cloned().collect(),
         }
     }
 
@@ -163,7 +160,7 @@ impl ClusterState {
         image.policies.into_iter().try_for_each(|record| state.load_policy(record))?;
         image.lineages.into_iter().try_for_each(|record| state.load_lineage(record))?;
         state.catalog = image.catalog.unwrap_or_default().into();
-        state.nvme = image.nvme.unwrap_or_default().into();
+        state.nvme.load(image.nvme.unwrap_or_default());
         image.mirrors.into_iter().for_each(|mirror| state.load_mirror(mirror));
         state.identities = Identities::load(image.roster.unwrap_or_default());
         state.check()?;
@@ -186,7 +183,7 @@ impl ClusterState {
                 Some(b'r') => state.load_policy(decode(value)?)?,
                 Some(b'c') => state.catalog = Arc::new(decode(value)?),
                 Some(b's') => state.identities = Identities::load(decode(value)?),
-                Some(b'e') => state.nvme = Arc::new(decode(value)?),
+                Some(b'e') => state.nvme.load(decode(value)?),
                 Some(b'm') => state.load_mirror(decode(value)?),
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
@@ -228,7 +225,7 @@ impl ClusterState {
             next_node: self.next.node.0,
             next_volume: self.next.volume.0,
             next_pool: u32::from(self.next.pool.0),
-            voters: self.voters.iter().map(|node| node.0).collect(),
+            voters: self.nodes.voters(),
             down_out_interval_ms: milliseconds(self.settings.down_out_interval),
             scrub_bytes_per_second: Some(self.settings.scrub_bytes_per_second),
             scrub_interval_ms: Some(milliseconds(self.settings.scrub_interval)),
@@ -252,75 +249,35 @@ impl ClusterState {
                 percent => u32::from(percent),
             },
             next_layer: self.map.layer_end.0,
-            snapshots: self.freezes.iter().map(|freeze| freeze.new.clone().into()).collect(),
-            frozen_since: self.freezes.iter().map(|freeze| freeze.since.0).collect(),
+            snapshots: self.freezes.all().iter().map(|freeze| freeze.new.clone().into()).collect(),
+            frozen_since: self.freezes.all().iter().map(|freeze| freeze.since.0).collect(),
             claims: self.claims().iter().map(proto::Claim::from).collect(),
             lock_claims: self.locks.claims().iter().map(proto::LockClaim::from).collect(),
             tasks: self.tasks.all().to_vec(),
             succeeded_tasks: self.tasks.succeeded().to_vec(),
             outdated_clients: self.clients.outdated().to_vec(),
-            fenced_clusters: self.fenced_clusters.clone(),
+            fenced_clusters: self.nodes.former_clusters().to_vec(),
             nvme_known: self.map.nvme_known.0,
-            nvme_awaited: self.nvme_awaited.0,
+            nvme_awaited: self.nvme.awaited().0,
         }
     }
 
     fn node_record(&self, id: NodeId) -> Option<proto::NodeRecord> {
-        let node = self.map.nodes.get(&id)?;
-        let private = self.nodes.get(&id).expect("every node of the map has a private part");
-        Some(proto::NodeRecord {
-            node: Some(node.into()),
-            instance: private.instance,
-            damaged: private.damaged.iter().map(|group| group.0).collect(),
-            maintenance: private.maintenance,
-            departure: proto::Departure::from(private.departure) as i32,
-            pool_server: private.pool_server,
-            voting: private.voting.into(),
-            fenced_at: private.fenced_at,
-            rejoined_at: private.rejoined_at,
-            flushed: private.flushed,
-        })
+        Some(self.nodes.record(self.map.nodes.get(&id)?))
     }
 
     fn group_record(&self, id: GroupId) -> Option<proto::GroupRecord> {
-        let group = self.map.groups.get(&id)?;
-        let scrubs = self.scrubs(id);
-        Some(proto::GroupRecord {
-            group: Some(group.into()),
-            primary_since: self.primary_since(id).0,
-            light_scrub_unix_ms: scrubs.light_unix_ms,
-            deep_scrub_unix_ms: scrubs.deep_unix_ms,
-            last_light_scrub: scrubs.last_light,
-            last_deep_scrub: scrubs.last_deep,
-            scrub_wish: scrubs.request,
-            damage: self.damage(id).to_vec(),
-        })
+        Some(self.histories.record(self.map.groups.get(&id)?))
     }
 
     fn volume_record(&self, id: VolumeId) -> Option<proto::VolumeRecord> {
-        let volume = self.map.volumes.get(&id)?;
-        let private = self.volumes.get(&id).copied().unwrap_or_default();
         Some(proto::VolumeRecord {
-            volume: Some(volume.into()),
-            request: private.request,
-            follows_policy: private.follows_policy,
-            own_durability: private.own_durability,
-            own_replica_count: private.own_replica_count,
-            is_reserved: private.is_reserved,
-            content_id: private.content_id,
-            own_limits: (private.own_limits != LimitsChange::default()).then_some(private.own_limits),
+            volume: Some(self.map.volumes.get(&id)?.into()),
             locks: self.locks.of(id).iter().map(proto::FileLock::from).collect(),
             holds: self.holds.of(id).to_vec(),
             clients: self.clients.of(id).to_vec(),
-            spared_until_unix_ms: private.spared_until_unix_ms,
-            owner: private.owner,
-            overcommit_percent: private.overcommit_percent,
-            has_grown: private.has_grown,
-            ends_clean: private.ends_clean,
-            is_unopened: private.is_unopened,
-            accepted_losses: private.accepted_losses,
-            mirror: private.mirror,
-            earlier: self.earlier.get(&id).cloned(),
+            mirror: self.mirrors.number_of(id),
+            ..self.volumes.record(id)
         })
     }
 
@@ -368,44 +325,27 @@ impl ClusterState {
             .map_err(|_| ImageError::Field { field: "settings" })?;
         self.map.version = MapVersion(head.map_version);
         self.map.cluster_id = head.cluster_id;
-        self.voters = head.voters.into_iter().map(NodeId).collect::<BTreeSet<_>>();
+        self.nodes.load_head(head.voters, head.fenced_clusters);
         self.next =
             NextIds { node: NodeId(head.next_node), volume: VolumeId(head.next_volume), pool: PoolId(pool) };
         self.map.lineage_end = lineage_of(self.next.volume);
         self.map.layer_end = Layer(head.next_layer);
-        let freezes = head.snapshots.into_iter().zip(head.frozen_since);
-        let freeze =
-            |(new, since): (_, u64)| Freeze { new: NewSnapshots::from(new), since: MapVersion(since) };
-        self.freezes = freezes.map(freeze).collect();
+        for (new, since) in head.snapshots.into_iter().zip(head.frozen_since) {
+            self.freezes.begin(new.into(), MapVersion(since));
+        }
         self.distrust = Arc::new((&head.distrust.unwrap_or_default()).into());
         self.clients.load_outdated(head.outdated_clients);
         self.claims = Claims::load(head.claims);
         self.locks.load_claims(head.lock_claims);
         self.tasks = Tasks::load(head.tasks, head.succeeded_tasks);
-        self.fenced_clusters = head.fenced_clusters;
-        (self.map.nvme_known, self.nvme_awaited) =
-            (MapVersion(head.nvme_known), MapVersion(head.nvme_awaited));
+        self.map.nvme_known = MapVersion(head.nvme_known);
+        self.nvme.await_map(MapVersion(head.nvme_awaited));
         self.publish_settings();
         Ok(())
     }
 
     fn load_node(&mut self, record: proto::NodeRecord) -> Result<(), ImageError> {
-        let node = Node::try_from(record.node.ok_or(ImageError::Field { field: "node" })?)?;
-        let damaged = record.damaged.into_iter().map(GroupId).collect();
-        let departure =
-            Departure::from_number(record.departure).ok_or(ImageError::Field { field: "departure" })?;
-        let private = NodePrivate {
-            instance: record.instance,
-            damaged,
-            maintenance: record.maintenance,
-            departure,
-            pool_server: record.pool_server,
-            voting: record.voting.try_into().map_err(|_| ImageError::Field { field: "voting" })?,
-            fenced_at: record.fenced_at,
-            rejoined_at: record.rejoined_at,
-            flushed: record.flushed,
-        };
-        self.nodes.insert(node.id, private);
+        let node = self.nodes.load(record)?;
         self.map.nodes.insert(node.id, node);
         Ok(())
     }
@@ -417,51 +357,24 @@ impl ClusterState {
     }
 
     fn load_group(&mut self, record: proto::GroupRecord) -> Result<(), ImageError> {
-        let group = Group::try_from(record.group.ok_or(ImageError::Field { field: "group" })?)?;
-        let scrubs = GroupScrubs {
-            light_unix_ms: record.light_scrub_unix_ms,
-            deep_unix_ms: record.deep_scrub_unix_ms,
-            last_light: record.last_light_scrub,
-            last_deep: record.last_deep_scrub,
-            request: record.scrub_wish,
-        };
-        self.set_scrubs(group.id, scrubs);
-        self.set_damage(group.id, &record.damage);
-        self.primary_since.insert(group.id, MapVersion(record.primary_since));
+        let group = self.histories.load(record)?;
         self.map.groups.insert(group.id, group);
         Ok(())
     }
 
-    fn load_volume(&mut self, record: proto::VolumeRecord) -> Result<(), ImageError> {
-        let volume = Volume::try_from(record.volume.ok_or(ImageError::Field { field: "volume" })?)?;
-        let private = VolumePrivate {
-            request: record.request,
-            follows_policy: record.follows_policy,
-            own_durability: record.own_durability,
-            own_replica_count: record.own_replica_count,
-            own_limits: record.own_limits.unwrap_or_default(),
-            is_reserved: record.is_reserved,
-            content_id: record.content_id,
-            spared_until_unix_ms: record.spared_until_unix_ms,
-            owner: record.owner,
-            overcommit_percent: record.overcommit_percent,
-            has_grown: record.has_grown,
-            ends_clean: record.ends_clean,
-            is_unopened: record.is_unopened,
-            accepted_losses: record.accepted_losses,
-            mirror: record.mirror,
-        };
-        self.earlier.extend(record.earlier.map(|earlier| (volume.id, earlier)));
+    fn load_volume(&mut self, mut record: proto::VolumeRecord) -> Result<(), ImageError> {
+        let volume = Volume::try_from(record.volume.take().ok_or(ImageError::Field { field: "volume" })?)?;
+        self.volumes.load(volume.id, &record);
+        self.mirrors.mark(volume.id, record.mirror);
         self.clients.load(volume.id, record.clients);
         self.holds.load(volume.id, record.holds);
         self.locks.load(volume.id, record.locks);
-        self.volumes.insert(volume.id, private);
         self.map.volumes.insert(volume.id, volume);
         Ok(())
     }
 
     fn load_mirror(&mut self, mirror: proto::Mirror) {
-        self.mirrors.insert(mirror.number, Arc::new(mirror));
+        self.mirrors.save(mirror, &mut Touched::default());
     }
 
     fn load_policy(&mut self, record: proto::PolicyRecord) -> Result<(), ImageError> {

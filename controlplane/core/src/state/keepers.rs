@@ -76,7 +76,8 @@ impl ClusterState {
             return Some("a new keeper was never incoming");
         }
         let is_dropped = |old: &Keeper| {
-            present().all(|new| new.position != old.position) && self.departure(old.node) != Departure::Lost
+            present().all(|new| new.position != old.position)
+                && self.nodes.departure(old.node) != Departure::Lost
         };
         group.present_keepers().any(is_dropped).then_some("a keeper leaves without a replacement")
     }

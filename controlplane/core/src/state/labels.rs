@@ -27,13 +27,13 @@ impl ClusterState {
         self.feature_level() >= FeatureLevel::POLICIES
             && volume.snapshot_of.is_none()
             && !volume.policy.is_empty()
-            && !self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy)
+            && !self.volumes.get(volume.id).follows_policy
     }
 
     /// Compares a volume that has a label with the policy of that name.
     pub fn mismatch(&self, volume: &Volume, policy: &Policy) -> Option<Mismatch> {
         let pool = &self.map.pools[&self.destination(volume)];
-        let own = self.volumes.get(&volume.id).copied().unwrap_or_default();
+        let own = self.volumes.get(volume.id);
         let replica_count = if own.own_replica_count || policy.replica_count == 0 {
             pool.replica_count
         } else {

@@ -31,7 +31,7 @@ impl ClusterState {
         self.check_is_volume(id)?;
         let volume = self.map.volumes.get_mut(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let limits = changed_limits(&format!("volume {}", volume.name), volume.limits, change)?;
-        let private = self.volumes.entry(id).or_default();
+        let private = self.volumes.edit(id);
         let own = own_limits(private.own_limits, change, limits);
         if limits != volume.limits || own != private.own_limits {
             (volume.limits, private.own_limits) = (limits, own);

@@ -32,11 +32,6 @@ impl ClusterState {
         &self.locks
     }
 
-    /// The run of xsan-pool on the host of a node. 0: none.
-    pub fn pool_server(&self, node: NodeId) -> u64 {
-        self.nodes.get(&node).map_or(0, |private| private.pool_server)
-    }
-
     /// Replies with the locks that refuse the request. It was carried out if there are none.
     /// After an unlock, replies with the other locks of the same holder.
     pub(super) fn lock_file(
@@ -49,7 +44,7 @@ impl ClusterState {
         let id = VolumeId(request.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
-        if request.server == 0 || self.pool_server(node) != request.server {
+        if request.server == 0 || self.nodes.pool_server(node) != request.server {
             return Err(StateError::PoolServerReplaced { name: known.name.clone() });
         }
         let action = LockAction::try_from(request.action).ok().filter(|_| request.start <= request.end);
@@ -106,15 +101,14 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let (node, server, replaces) = (NodeId(command.node), command.server, command.replaces);
         let known = self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })?;
-        let present = self.pool_server(node);
+        let present = self.nodes.pool_server(node);
         if present == server {
             return Ok(Reply::Done);
         }
         if present != replaces {
             return Err(StateError::PoolServerReplaced { name: known.name.clone() });
         }
-        self.nodes.get_mut(&node).expect("every node of the map has a private part").pool_server = server;
-        touched.nodes.insert(node);
+        self.nodes.set_pool_server(node, server, touched);
         self.locks.end_at(node, touched);
         Ok(Reply::Done)
     }

@@ -18,9 +18,9 @@ use std::collections::BTreeSet;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{BootId, GroupId, Lineage, PoolId, VolumeId};
 use xsan_formats::limits::GROUPS_PER_POOL;
-use xsan_formats::map::{Member, Volume, add_lost_pages};
+use xsan_formats::map::{Member, Volume};
 use xsan_formats::objects::{is_internal, volume_label};
-use xsan_formats::proto::{LostPages, ObjectStore};
+use xsan_formats::proto::ObjectStore;
 
 use super::command::{AcceptLoss, GroupChange, RecordDamage, Reply};
 use super::error::StateError;
@@ -35,7 +35,7 @@ impl ClusterState {
         };
         self.feature_level() >= FeatureLevel::LOSS_MARKS
             && !change.settle
-            && group.holders().any(|holder| self.departure(holder.node) == Departure::Lost)
+            && group.holders().any(|holder| self.nodes.departure(holder.node) == Departure::Lost)
             && !group.holders().chain(group.newcomers()).any(acts)
     }
 
@@ -91,7 +91,7 @@ impl ClusterState {
         let hit = Vec::from_iter(self.map.volumes.values().filter(is_hit).map(|volume| volume.id));
         let salt = self.next_version().0.rotate_left(32);
         for id in hit.iter().filter(|id| self.map.volumes[id].snapshot_of.is_some()) {
-            let private = self.volumes.entry(*id).or_default();
+            let private = self.volumes.edit(*id);
             // That of a file system's snapshot is only the mark of its schedule.
             *if private.content_id == 0 || is_internal(&self.map.volumes[id].name) {
                 &mut private.request
@@ -106,7 +106,7 @@ impl ClusterState {
     /// Returns those of `groups` that have blocks of a lineage. At level `GUARDS`, one that no client has opened has none.
     fn groups_of_lineage(&self, lineage: Lineage, groups: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
         let largest = self.map.volumes.of_lineage(lineage).max_by_key(|volume| volume.size_bytes);
-        let is_unopened = |volume: &Volume| self.volumes.get(&volume.id).is_some_and(|own| own.is_unopened);
+        let is_unopened = |volume: &Volume| self.volumes.get(volume.id).is_unopened;
         let is_empty =
             self.feature_level() >= FeatureLevel::GUARDS && self.volumes_of(lineage).all(is_unopened);
         let largest = largest.filter(|_| !is_empty);
@@ -167,7 +167,7 @@ impl ClusterState {
         let accepted = BTreeSet::from_iter(accept.groups.iter().copied().map(GroupId));
         for id in accept.volumes.iter().copied().map(VolumeId) {
             self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-            let private = self.volumes.entry(id).or_default();
+            let private = self.volumes.edit(id);
             private.accepted_losses = private.accepted_losses.wrapping_add(1);
             touched.volumes.insert(id);
             for id in Vec::from_iter(self.snapshots_of(id).map(|snapshot| snapshot.id).chain([id])) {
@@ -182,22 +182,6 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Changes with each acceptance of a loss. So a backup notices one since its last point.
-    pub fn accepted_losses(&self, volume: VolumeId) -> u32 {
-        self.volumes.get(&volume).map_or(0, |private| private.accepted_losses)
-    }
-
-    /// The pages of a group that nothing can repair, as its primaries have reported them.
-    pub fn damage(&self, group: GroupId) -> &[LostPages] {
-        self.damage.get(group)
-    }
-
-    pub(super) fn set_damage(&mut self, group: GroupId, blocks: &[LostPages]) {
-        let mut list = Vec::new();
-        blocks.iter().for_each(|pages| add_lost_pages(&mut list, *pages));
-        self.damage.set(group, list);
-    }
-
     pub(super) fn record_damage(
         &mut self,
         record: &RecordDamage,
@@ -205,8 +189,8 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         for one in &record.groups {
             let group = GroupId(one.group);
-            if self.map.groups.contains_key(&group) && self.damage(group) != one.blocks {
-                self.set_damage(group, &one.blocks);
+            if self.map.groups.contains_key(&group) && self.histories.damage(group) != one.blocks {
+                self.histories.set_damage(group, &one.blocks);
                 touched.groups.insert(group);
             }
         }
@@ -224,8 +208,8 @@ impl ClusterState {
     /// Refuses new data in a pool that has a group with only fenced holders. Its I/O would wait without end.
     pub(super) fn check_not_stranded(&self, pool: PoolId, name: &str) -> Result<(), StateError> {
         let mut groups = self.map.pools[&pool].groups().map(|id| &self.map.groups[&id]);
-        if self.is_recovered()
-            && groups.any(|group| group.holders().all(|holder| self.is_fenced(holder.node)))
+        if self.nodes.is_recovered()
+            && groups.any(|group| group.holders().all(|holder| self.nodes.is_fenced(holder.node)))
         {
             return Err(StateError::PoolStranded { name: volume_label(name) });
         }

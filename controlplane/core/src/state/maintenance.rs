@@ -14,53 +14,9 @@ use xsan_formats::{placement, proto};
 use super::command::{CommandError, LeaveNode, RemoveNode, Reply, SetMaintenance, SetVoting};
 use super::error::StateError;
 use super::roster::Edit;
-use super::{ClusterState, Departure, NodePrivate, Touched};
-
-impl From<Departure> for proto::Departure {
-    fn from(departure: Departure) -> Self {
-        match departure {
-            Departure::Stays => Self::Stays,
-            Departure::Leaving => Self::Leaving,
-            Departure::Lost => Self::Lost,
-        }
-    }
-}
-
-impl Departure {
-    /// The number for a message field.
-    pub fn to_message(self) -> i32 {
-        proto::Departure::from(self).into()
-    }
-
-    /// `None` if a newer release wrote the number.
-    pub fn from_number(number: i32) -> Option<Self> {
-        Some(match proto::Departure::try_from(number).ok()? {
-            proto::Departure::Stays => Self::Stays,
-            proto::Departure::Leaving => Self::Leaving,
-            proto::Departure::Lost => Self::Lost,
-        })
-    }
-}
+use super::{ClusterState, Departure, Touched};
 
 impl ClusterState {
-    pub fn is_in_maintenance(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|private| private.maintenance)
-    }
-
-    pub fn departure(&self, node: NodeId) -> Departure {
-        self.nodes.get(&node).map_or(Departure::Stays, |private| private.departure)
-    }
-
-    /// The operator's choice about the vote of a node.
-    pub fn voting(&self, node: NodeId) -> proto::Voting {
-        self.nodes.get(&node).map(|private| private.voting).unwrap_or_default()
-    }
-
-    /// Whether placement prefers another node as primary.
-    pub fn avoids(&self, node: NodeId) -> bool {
-        self.is_in_maintenance(node) || self.departure(node) != Departure::Stays
-    }
-
     /// Whether `node` was a member of the cluster and was removed. Ids are never reused.
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 != 0 && node < self.next.node && !self.map.nodes.contains_key(&node)
@@ -99,28 +55,19 @@ impl ClusterState {
         self.groups().filter(stops).map(|(_, group)| group.id).collect()
     }
 
-    pub(super) fn private_mut(&mut self, id: NodeId) -> Result<(&mut NodePrivate, String), StateError> {
-        let not_found = StateError::NodeNotFound { node: id };
-        let name = self.map.nodes.get(&id).map(|node| node.name.clone());
-        match (self.nodes.get_mut(&id), name) {
-            (Some(private), Some(name)) => Ok((private, name)),
-            _ => Err(not_found),
-        }
-    }
-
     pub(super) fn set_maintenance(
         &mut self,
         command: &SetMaintenance,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let (id, on, force) = (NodeId(command.node), command.on, command.force);
-        let (private, name) = self.private_mut(id)?;
-        if private.maintenance == on {
+        let name = self.node(id)?.name.clone();
+        if self.nodes.is_in_maintenance(id) == on {
             return Ok(Reply::Done);
         }
         if on && !force {
             // Every node in maintenance may be down at any time, so all of them count as down.
-            let serves = |node| !self.is_in_maintenance(node);
+            let serves = |node| !self.nodes.is_in_maintenance(node);
             let groups = self.below_minimum_without(id, serves).len();
             if groups > 0 {
                 return Err(StateError::MaintenanceStopsIo { name, groups });
@@ -130,8 +77,7 @@ impl ClusterState {
                 return Err(StateError::MaintenanceStopsColdReads { name, groups });
             }
         }
-        self.private_mut(id)?.0.maintenance = on;
-        touched.nodes.insert(id);
+        self.nodes.set_maintenance(id, on, touched);
         Ok(Reply::Done)
     }
 
@@ -141,9 +87,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let voting = command.voting.try_into().map_err(|_| CommandError::Field { field: "voting" })?;
-        if std::mem::replace(&mut self.private_mut(NodeId(command.node))?.0.voting, voting) != voting {
-            touched.nodes.insert(NodeId(command.node));
-        }
+        self.nodes.set_voting(self.node(NodeId(command.node))?.id, voting, touched);
         Ok(Reply::Done)
     }
 
@@ -156,12 +100,12 @@ impl ClusterState {
         let id = NodeId(command.node);
         let departure =
             Departure::from_number(command.departure).ok_or(CommandError::Field { field: "departure" })?;
-        let (private, name) = self.private_mut(id)?;
-        if private.departure == departure {
+        let name = self.node(id)?.name.clone();
+        if self.nodes.departure(id) == departure {
             return Ok(Reply::Done);
         }
         if departure != Departure::Stays {
-            let stays = |node: &&NodeId| **node != id && self.departure(**node) == Departure::Stays;
+            let stays = |node: &&NodeId| **node != id && self.nodes.departure(**node) == Departure::Stays;
             if !self.map.nodes.keys().any(|node| stays(&node)) {
                 return Err(StateError::LastNode { name });
             }
@@ -173,8 +117,7 @@ impl ClusterState {
             }
             self.check_keepers_without(id)?;
         }
-        self.private_mut(id)?.0.departure = departure;
-        touched.nodes.insert(id);
+        self.nodes.set_departure(id, departure, touched);
         Ok(Reply::Done)
     }
 
@@ -189,8 +132,8 @@ impl ClusterState {
         if self.was_removed(id) {
             return Ok(Reply::Done);
         }
-        let (private, name) = self.private_mut(id)?;
-        let departure = private.departure;
+        let name = self.node(id)?.name.clone();
+        let departure = self.nodes.departure(id);
         let attached = |volume: &xsan_formats::map::Volume| volume.attached_nodes.contains(&id);
         let busy = |reason| Err(StateError::NodeBusy { name: name.clone(), reason });
         if departure == Departure::Stays {
@@ -199,7 +142,7 @@ impl ClusterState {
         if self.has_replicas(id) {
             return busy("it has replicas or fragments");
         }
-        if self.voters.contains(&id) {
+        if self.nodes.votes(id) {
             return busy("it votes in Raft");
         }
         if departure == Departure::Leaving && self.map.volumes.values().any(attached) {
@@ -216,8 +159,7 @@ impl ClusterState {
         self.locks.end_at(id, touched);
         self.identities.dismiss(id, &mut Edit::new(self.next_version(), touched));
         self.map.nodes.remove(&id);
-        self.nodes.remove(&id);
-        touched.nodes.insert(id);
+        self.nodes.remove(id, touched);
         Ok(Reply::Done)
     }
 }

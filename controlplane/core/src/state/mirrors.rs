@@ -4,6 +4,7 @@
 //! anything, except a demotion. A summary may be late, repeated or lost: terms and the order of points only grow.
 //!
 //! - `members` has the volumes, `points` their snapshots, and `transfers` the copy of a point to the standby.
+//! - `patterns` adds members by their names. `clones` lets members share their data at the standby too.
 //! - `roles` has the failovers, and `summary` the facts that the sites exchange.
 //! - `repair` lets a standby recover from lost pages. `gaps` finds what a failover would lack.
 //! - `steps` chooses the next step of a site. The leader and the simulator commit it.
@@ -15,24 +16,25 @@
 //! - Without force, a site is promoted only if the other one can no longer be written.
 //! - No summary deletes a volume with a complete content, or a point that the standby's settings keep.
 
+mod clones;
 mod gaps;
 mod incoming;
 mod invariants;
 mod members;
+mod patterns;
 mod points;
 mod rehearsal;
 mod repair;
 mod roles;
 mod steps;
 mod summary;
+mod table;
 mod transfers;
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::VolumeId;
-use xsan_formats::limits::{MIRROR_KEEP_MAX, MIRRORS_MAX};
+use xsan_formats::limits::{MIRROR_KEEP_MAX, MIRROR_POINTS_MAX};
 use xsan_formats::map::Volume;
 use xsan_formats::mirrors::MIRROR_OWNER;
 use xsan_formats::proto::mirror_command::{Create, Step};
@@ -42,6 +44,7 @@ use super::command::{CommandError, Reply};
 use super::error::StateError;
 use super::{ClusterState, Touched, check_name};
 pub use summary::check_summary;
+pub use table::Mirrors;
 
 type Result<T = ()> = std::result::Result<T, StateError>;
 
@@ -49,6 +52,8 @@ const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 const EVERY_MS: RangeInclusive<u64> = 1000..=30 * DAY_MS;
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// Points beside those that the settings keep: diverged ones, bases, and those in use.
+const POINTS_SPARE: u64 = 16;
 const PROBLEM_BYTES_MAX: usize = 600;
 
 const DEFAULTS: MirrorSettings = MirrorSettings {
@@ -58,6 +63,9 @@ const DEFAULTS: MirrorSettings = MirrorSettings {
     keep: 12,
     keep_for_ms: DAY_MS,
     is_paused: false,
+    keep_daily: 0,
+    keep_weekly: 0,
+    keep_monthly: 0,
 };
 
 /// One command, with a copy of its mirror. The state gets the copy when the command has succeeded.
@@ -104,13 +112,20 @@ fn check_settings(name: &str, settings: &MirrorSettings) -> Result {
     check("late-after", settings.late_after_ms, "ms", 1000..=365 * DAY_MS)?;
     check("keep", settings.keep.into(), "points", 1..=MIRROR_KEEP_MAX.into())?;
     check("keep-for", settings.keep_for_ms, "ms", 0..=3650 * DAY_MS)?;
+    let room = MIRROR_POINTS_MAX as u64 - 2 * u64::from(settings.keep) - POINTS_SPARE;
+    check(
+        "keep-daily, keep-weekly and keep-monthly together",
+        settings.calendar().count(),
+        "points",
+        0..=room,
+    )?;
     match settings.bytes_per_second {
         0 => Ok(()),
         rate => check("rate", rate, "bytes/s", BYTES_PER_SECOND_MIN..=1 << 40),
     }
 }
 
-fn change_settings(mirror: &mut Mirror, change: &MirrorSettingsChange) -> Result {
+fn change_settings(mirror: &mut Mirror, change: &MirrorSettingsChange, has_calendar: bool) -> Result {
     let old = mirror.settings();
     let new = MirrorSettings {
         every_ms: change.every_ms.unwrap_or(old.every_ms),
@@ -119,6 +134,9 @@ fn change_settings(mirror: &mut Mirror, change: &MirrorSettingsChange) -> Result
         keep: change.keep.unwrap_or(old.keep),
         keep_for_ms: change.keep_for_ms.unwrap_or(old.keep_for_ms),
         is_paused: change.is_paused.unwrap_or(old.is_paused),
+        keep_daily: change.keep_daily.filter(|_| has_calendar).unwrap_or(old.keep_daily),
+        keep_weekly: change.keep_weekly.filter(|_| has_calendar).unwrap_or(old.keep_weekly),
+        keep_monthly: change.keep_monthly.filter(|_| has_calendar).unwrap_or(old.keep_monthly),
     };
     if (new.every_ms, new.bytes_per_second) != (old.every_ms, old.bytes_per_second) {
         check_role(mirror, MirrorRole::Primary)?;
@@ -134,28 +152,9 @@ fn change_settings(mirror: &mut Mirror, change: &MirrorSettingsChange) -> Result
 }
 
 impl ClusterState {
-    /// All mirrors, in the order of their numbers.
-    pub fn mirrors(&self) -> impl Iterator<Item = &Mirror> {
-        self.mirrors.values().map(|mirror| &**mirror)
-    }
-
-    pub fn mirror(&self, name: &str) -> Result<&Mirror> {
-        let missing = || StateError::MirrorNotFound { name: name.to_owned() };
-        self.mirrors().find(|mirror| mirror.name == name).ok_or_else(missing)
-    }
-
-    pub fn mirror_with(&self, id: u64) -> Option<&Mirror> {
-        self.mirrors().find(|mirror| mirror.id == id)
-    }
-
     /// Whether the rules of feature level `WHOLE_COPIES` hold.
     fn keeps_whole(&self) -> bool {
         self.feature_level() >= FeatureLevel::WHOLE_COPIES
-    }
-
-    /// The mirror that has a volume as a member, or a snapshot in a point.
-    pub fn mirror_of(&self, id: VolumeId) -> Option<&Mirror> {
-        self.mirrors.get(&self.volumes.get(&id)?.mirror).map(|mirror| &**mirror)
     }
 
     /// Decides about an open by xsan-meta for a mirror. `None`: the owner is another one.
@@ -167,7 +166,7 @@ impl ClusterState {
             volume.snapshot_of.is_some()
                 || mirror.transfer.as_ref().and_then(|transfer| transfer.owner()).as_deref() == Some(owner)
         };
-        Some(match self.mirror_of(volume.id) {
+        Some(match self.mirrors.of(volume.id) {
             Some(mirror) if is_appointed(mirror) => Ok(()),
             Some(mirror) => Err(refused(mirror, "the transfer has ended, or has another worker")),
             None => Err(StateError::VolumeNotFound { name: volume.name.clone() }),
@@ -176,7 +175,7 @@ impl ClusterState {
 
     pub(super) fn change_mirror(&mut self, command: &MirrorCommand, touched: &mut Touched) -> Result<Reply> {
         let step = command.step.as_ref().ok_or(CommandError::Field { field: "step" })?;
-        let mirror = match (self.mirror_with(command.id), step) {
+        let mirror = match (self.mirrors.with_id(command.id), step) {
             (Some(_), Step::Create(_)) => return Ok(Reply::Done),
             (Some(mirror), _) => mirror.clone(),
             (None, Step::Create(new)) => self.new_primary(command, new)?,
@@ -190,8 +189,7 @@ impl ClusterState {
         let mut edit = Edit { mirror, command, touched };
         self.take_step(&mut edit, step)?;
         if matches!(step, Step::Delete(_)) {
-            self.mirrors.remove(&edit.mirror.number);
-            edit.touched.mirrors.insert(edit.mirror.number);
+            self.mirrors.remove(edit.mirror.number, edit.touched);
         } else {
             self.save_mirror(edit.mirror, edit.touched);
         }
@@ -223,7 +221,7 @@ impl ClusterState {
         match step {
             Step::Create(new) => self.add_members(edit, &new.members.clone().unwrap_or_default())?,
             Step::Set(change) => {
-                change_settings(mirror, change)?;
+                change_settings(mirror, change, self.keeps_whole())?;
                 let has_new_loss =
                     mirror.members.iter().any(|one| self.losses_of(one) != one.accepted_losses);
                 if change.is_paused == Some(true) {
@@ -283,23 +281,15 @@ impl ClusterState {
             contents.chain(mirror.transfer.iter().map(|one| one.content())).flat_map(|one| &one.guests);
         let needed = Vec::from_iter(guests.chain(&mirror.guests).map(|guest| guest.definition));
         mirror.definitions.retain(|definition| needed.contains(&definition.digest));
-        if self.mirrors.get(&mirror.number).is_none_or(|old| **old != mirror) {
-            touched.mirrors.insert(mirror.number);
-            self.mirrors.insert(mirror.number, Arc::new(mirror));
-        }
+        self.mirrors.save(mirror, touched);
     }
 
     /// A mirror without members. Its name is valid and free.
     fn new_mirror(&self, command: &MirrorCommand, name: &str, peer: &str) -> Result<Mirror> {
         check_name("mirror", name)?;
         self.peer(peer)?;
-        if self.mirror(name).is_ok() {
-            return Err(StateError::CatalogExists { what: "mirror", name: name.to_owned() });
-        } else if self.mirrors.len() >= MIRRORS_MAX {
-            return Err(StateError::CatalogFull { what: "mirrors", max: MIRRORS_MAX });
-        }
         Ok(Mirror {
-            number: (1..).find(|number| !self.mirrors.contains_key(number)).expect("there are few mirrors"),
+            number: self.mirrors.free_number(name)?,
             id: command.id,
             name: name.to_owned(),
             peer: peer.to_owned(),
@@ -316,7 +306,7 @@ impl ClusterState {
         let mut change = new.settings.unwrap_or_default();
         let three_periods = change.every_ms.unwrap_or_default().saturating_mul(3);
         change.late_after_ms.get_or_insert(three_periods.max(DEFAULTS.late_after_ms));
-        change_settings(&mut mirror, &change)?;
+        change_settings(&mut mirror, &change, self.keeps_whole())?;
         Ok(mirror)
     }
 

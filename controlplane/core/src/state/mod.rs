@@ -5,7 +5,8 @@
 //! Two nodes that applied the same log have equal states.
 //!
 //! Each command has its handler in the file of its noun. `uses` decides whether a volume may be changed.
-//! Parts with rules of their own are types with private fields, such as `Holds`, `Locks`, `Clients` and `Tasks`.
+//! The records belong to parts with private fields, most of them in a file `table.rs`. Each answers queries about them,
+//! and checks its own invariants. A method of `ClusterState` is a command, or needs the map or several parts.
 //!
 //! Invariants, of which `invariants` checks these and many more
 //! - The map version grows with every command that changes something, and only then.
@@ -58,20 +59,20 @@ mod truncation;
 pub mod uses;
 mod volume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::{ClusterMap, Node, Pool, change_where};
 use xsan_formats::placement::Candidate;
-use xsan_formats::proto::{
-    Catalog, EarlierPolicy, FileOwner, LimitsChange, LogPosition, LostPages, Mirror, NvmeTable, Voting,
-};
+use xsan_formats::proto::Catalog;
 
+pub use group::Histories;
+pub use node::{Departure, Nodes};
 pub use settings::Settings;
+pub use volume::Properties;
 
 use attach::Claims;
 use clients::Clients;
@@ -79,50 +80,37 @@ use command::{Command, Reply};
 use distrust::Distrust;
 use error::StateError;
 use holds::Holds;
-use lists::Lists;
 use locks::Locks;
+use mirrors::Mirrors;
+use nvme::Hosts;
 use policy::Policies;
 use roster::Identities;
-use scrub::GroupScrubs;
-use snapshots::Freeze;
+use snapshots::Freezes;
 use tasks::Tasks;
+use volume::VolumePrivate;
 
 /// Copies share everything that has not changed since, as those of the map do.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterState {
     map: ClusterMap,
-    voters: BTreeSet<NodeId>,
-    nodes: BTreeMap<NodeId, NodePrivate>,
-    /// Map version at which the present primary of each group took over.
-    /// A former primary that acts on this version or a newer one knows that it no longer leads.
-    primary_since: OrdMap<GroupId, MapVersion>,
-    volumes: OrdMap<VolumeId, VolumePrivate>,
+    nodes: Nodes,
+    histories: Histories,
+    volumes: Properties,
     policies: Policies,
-    scrubs: OrdMap<GroupId, GroupScrubs>,
-    /// Pages that nothing can repair.
-    damage: Lists<GroupId, LostPages>,
-    /// Requests for snapshots that have not ended, oldest first.
-    freezes: Vec<Freeze>,
+    freezes: Freezes,
     claims: Claims,
     locks: Locks,
     holds: Holds,
     clients: Clients,
     /// The nodes that new pools avoid while `OnLiveNodes` is applied. Empty between commands.
     avoided: BTreeSet<NodeId>,
-    /// The values of moving volumes before their move.
-    earlier: OrdMap<VolumeId, EarlierPolicy>,
     tasks: Tasks,
     catalog: Arc<Catalog>,
-    nvme: Arc<NvmeTable>,
-    /// The newest map that `ClusterMap::nvme_known` has to reach.
-    nvme_awaited: MapVersion,
-    /// By their numbers.
-    mirrors: OrdMap<u32, Arc<Mirror>>,
+    nvme: Hosts,
+    mirrors: Mirrors,
     identities: Identities,
     settings: Settings,
     distrust: Arc<Distrust>,
-    /// Digests of the ids that the cluster had before its recoveries.
-    fenced_clusters: Vec<u64>,
     next: NextIds,
 }
 
@@ -131,29 +119,23 @@ impl Default for ClusterState {
         let next = NextIds::default();
         Self {
             map: ClusterMap { lineage_end: lineage_of(next.volume), ..ClusterMap::default() },
-            voters: BTreeSet::new(),
-            nodes: BTreeMap::new(),
-            primary_since: OrdMap::new(),
-            volumes: OrdMap::new(),
+            nodes: Nodes::default(),
+            histories: Histories::default(),
+            volumes: Properties::default(),
             policies: Policies::default(),
-            scrubs: OrdMap::new(),
-            damage: Lists::default(),
-            freezes: Vec::new(),
+            freezes: Freezes::default(),
             claims: Claims::default(),
             locks: Locks::default(),
             holds: Holds::default(),
             clients: Clients::default(),
             avoided: BTreeSet::new(),
-            earlier: OrdMap::new(),
             tasks: Tasks::default(),
             catalog: Arc::default(),
-            nvme: Arc::default(),
-            nvme_awaited: MapVersion(0),
-            mirrors: OrdMap::new(),
+            nvme: Hosts::default(),
+            mirrors: Mirrors::default(),
             identities: Identities::default(),
             settings: Settings::default(),
             distrust: Arc::default(),
-            fenced_clusters: Vec::new(),
             next,
         }
     }
@@ -162,71 +144,6 @@ impl Default for ClusterState {
 /// The lineage of a volume that is not a clone.
 fn lineage_of(volume: VolumeId) -> Lineage {
     Lineage(u64::from(volume.0))
-}
-
-/// State of a node that is not part of the map.
-#[derive(Clone, Debug, Default, PartialEq)]
-struct NodePrivate {
-    instance: u64,
-    /// Groups whose records the registered incarnation of its data process has lost.
-    damaged: BTreeSet<GroupId>,
-    maintenance: bool,
-    departure: Departure,
-    /// The run of xsan-pool on the host of the node. 0: none.
-    pool_server: u64,
-    voting: Voting,
-    /// The end of the log from which the cluster was recovered without this node.
-    fenced_at: Option<LogPosition>,
-    /// `fenced_at` before the node rejoined. A node that was interrupted asks again.
-    rejoined_at: Option<LogPosition>,
-    /// The last incarnation that flushed all stores when it stopped. 0: none.
-    flushed: u64,
-}
-
-/// State of a volume that is not part of the map.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct VolumePrivate {
-    /// The request that created the volume.
-    request: u64,
-    /// A change of its policy changes the volume.
-    follows_policy: bool,
-    /// The durability was chosen for this volume.
-    own_durability: bool,
-    /// The replica count was chosen for this volume.
-    own_replica_count: bool,
-    /// Limits that were chosen for this volume.
-    own_limits: LimitsChange,
-    /// A takeover has named the owner, who has not opened the volume yet.
-    is_reserved: bool,
-    /// The id of the snapshot that this snapshot is a copy of. 0: none.
-    content_id: u64,
-    /// Owner and permissions of a file, or of the directory of a parent's pool.
-    owner: Option<FileOwner>,
-    /// The limit of a parent's pool in percent of its size. 0: no limit. `None`: 100.
-    overcommit_percent: Option<u32>,
-    /// The last change of the size was a write behind the end.
-    has_grown: bool,
-    /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
-    ends_clean: bool,
-    /// No client has ever opened the volume, and it is no clone. So it has no data.
-    is_unopened: bool,
-    /// No schedule deletes this snapshot before this time.
-    spared_until_unix_ms: u64,
-    /// How often an operator has accepted a loss of its data.
-    accepted_losses: u32,
-    /// The number of the mirror that has it as a member, or in a point. 0: none.
-    mirror: u32,
-}
-
-/// Whether a node is being removed from the cluster, and how.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Departure {
-    #[default]
-    Stays,
-    /// The node is removed once its replicas have moved to other nodes.
-    Leaving,
-    /// The node is dead and does not return. Data that only this node held is lost.
-    Lost,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -297,19 +214,20 @@ impl ClusterState {
         self.map.version
     }
 
-    /// Map version at which the present primary of the group took over.
-    pub fn primary_since(&self, group: GroupId) -> MapVersion {
-        self.primary_since.get(&group).copied().unwrap_or_default()
+    pub const fn nodes(&self) -> &Nodes {
+        &self.nodes
     }
 
-    /// Whether the registered data process of `node` has lost records of `group`.
-    pub fn is_damaged(&self, node: NodeId, group: GroupId) -> bool {
-        self.nodes.get(&node).is_some_and(|private| private.damaged.contains(&group))
+    pub const fn histories(&self) -> &Histories {
+        &self.histories
     }
 
-    /// Whether the registered data process of `node` has lost records of any group.
-    pub fn has_damage(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|private| !private.damaged.is_empty())
+    pub const fn properties(&self) -> &Properties {
+        &self.volumes
+    }
+
+    pub const fn mirrors(&self) -> &Mirrors {
+        &self.mirrors
     }
 
     /// Applies one committed command. A refused command changes nothing.
@@ -389,7 +307,7 @@ impl ClusterState {
             node.voter = !node.voter;
             touched.nodes.insert(node.id);
         });
-        self.voters = voters;
+        self.nodes.set_voters(voters);
         if !touched.is_empty() {
             self.map.version = self.next_version();
         }
@@ -404,8 +322,11 @@ impl ClusterState {
 
     /// Like `candidates`, with only the stores that a pool may use.
     pub fn candidates_of(&self, pool: &Pool, left_out: &BTreeSet<NodeId>) -> Vec<Candidate> {
-        let stays =
-            |id| self.departure(id) == Departure::Stays && !self.is_fenced(id) && !left_out.contains(&id);
+        let stays = |id| {
+            self.nodes.departure(id) == Departure::Stays
+                && !self.nodes.is_fenced(id)
+                && !left_out.contains(&id)
+        };
         let nodes = self.map.nodes.values().filter(|node| stays(node.id));
         nodes
             .filter_map(|node| {
@@ -419,7 +340,7 @@ impl ClusterState {
     }
 
     /// The map version after the command that is being applied.
-    fn next_version(&self) -> MapVersion {
+    const fn next_version(&self) -> MapVersion {
         MapVersion(self.map.version.0 + 1)
     }
 }

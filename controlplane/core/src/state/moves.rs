@@ -131,7 +131,7 @@ impl ClusterState {
         let one = self.map.moves.get(&from).copied().filter(|one| one.stage != MoveStage::Done);
         let one = one.ok_or(StateError::TaskEnded { number: cancel.lineage })?;
         if !one.is_returning() {
-            let earlier = |volume: &Volume| (volume.id, self.earlier.get(&volume.id).cloned());
+            let earlier = |volume: &Volume| (volume.id, self.volumes.earlier(volume.id).cloned());
             let has_new_policy = !self.changes_group_count(from);
             let volumes: Vec<_> = self.volumes_of(from).filter(|_| has_new_policy).map(earlier).collect();
             self.reverse(from, one, touched);
@@ -148,7 +148,7 @@ impl ClusterState {
 
     /// Gives a volume its earlier values. It no longer follows a policy that wants its data elsewhere.
     fn revert(&mut self, id: VolumeId, earlier: Option<EarlierPolicy>, touched: &mut Touched) {
-        let private = self.volumes.entry(id).or_default();
+        let private = self.volumes.edit(id);
         if let Some(earlier) = earlier {
             let EarlierPolicy { follows_policy, own_durability, own_replica_count, .. } = earlier;
             let own_limits = earlier.own_limits.unwrap_or_default();
@@ -164,13 +164,13 @@ impl ClusterState {
             policy.as_ref().is_some_and(|policy| self.other_pool(volume, policy, keeps_count).is_none());
         let (policy, volume) = (policy.unwrap_or_default(), &mut self.map.volumes[&id]);
         (volume.compression, volume.priority) = (policy.compression, policy.priority);
-        self.volumes.entry(id).or_default().follows_policy &= fits;
+        self.volumes.edit(id).follows_policy &= fits;
         touched.volumes.insert(id);
     }
 
     fn remember_earlier(&mut self, lineage: Lineage, touched: &mut Touched) {
         let earlier = |volume: &Volume| {
-            let private = self.volumes.get(&volume.id).copied().unwrap_or_default();
+            let private = self.volumes.get(volume.id);
             let earlier = EarlierPolicy {
                 policy: volume.policy.clone(),
                 durability: volume.durability.to_message(),
@@ -183,13 +183,15 @@ impl ClusterState {
             (volume.id, earlier)
         };
         let all: Vec<_> = self.volumes_of(lineage).map(earlier).collect();
-        touched.volumes.extend(all.iter().map(|(id, _)| *id));
-        self.earlier.extend(all);
+        for (id, earlier) in all {
+            self.volumes.set_earlier(id, Some(earlier));
+            touched.volumes.insert(id);
+        }
     }
 
     fn forget_earlier(&mut self, lineage: Lineage, touched: &mut Touched) {
         let volumes = self.map.volumes.of_lineage(lineage).map(|volume| volume.id);
-        touched.volumes.extend(volumes.filter(|id| self.earlier.remove(id).is_some()));
+        touched.volumes.extend(volumes.filter(|id| self.volumes.set_earlier(*id, None)));
     }
 
     /// The volumes of a lineage, without snapshots.

@@ -1,5 +1,7 @@
 //! Commands about nodes and their data processes.
 
+mod table;
+
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{BootId, GroupId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_formats::limits::NODES_MAX;
@@ -10,7 +12,8 @@ use super::command::{
 };
 use super::error::StateError;
 use super::roster::Edit;
-use super::{ClusterState, NodePrivate, Touched, check_name};
+use super::{ClusterState, Touched, check_name};
+pub use table::{Departure, Nodes};
 
 impl ClusterState {
     /// Adds a node. The first node names the cluster.
@@ -33,7 +36,7 @@ impl ClusterState {
             });
         }
         if let Some(node) = self.map.node_named(&new.name) {
-            let same = self.nodes.get(&node.id).is_some_and(|private| private.instance == new.instance);
+            let same = self.nodes.instance(node.id) == new.instance;
             let taken = StateError::NodeIdTaken { name: new.name.clone() };
             return if same { Ok(Reply::Node(node.id)) } else { Err(taken) };
         }
@@ -57,12 +60,11 @@ impl ClusterState {
             client_addresses: Vec::new(),
             control_port: new.control_port,
             failure_domain: new.failure_domain.clone(),
-            voter: self.voters.contains(&id),
+            voter: self.nodes.votes(id),
             data: None,
         };
         self.map.nodes.insert(id, node);
-        self.nodes.insert(id, NodePrivate { instance: new.instance, ..NodePrivate::default() });
-        touched.nodes.insert(id);
+        self.nodes.add(id, new.instance, touched);
         self.identities.admit(
             &self.map.nodes[&id],
             command,
@@ -191,18 +193,18 @@ impl ClusterState {
         damaged_stores: &[DamagedStore],
         touched: &mut Touched,
     ) {
-        let private = self.nodes.get_mut(&id).expect("every node of the map has a private part");
         // A group that the store does not list counts as damaged too: its records may be the lost ones.
         // The store forgets its damage once it has recovered the groups that it lists.
         // So an unlisted group stays damaged here until this node has been its learner and was promoted.
         let lost = |group: &&Group| {
             group.replicas().filter(|member| member.node == id).any(|member| {
                 let store = damaged_stores.iter().find(|store| store.store == member.store);
-                private.damaged.contains(&group.id)
+                self.nodes.is_damaged(id, group.id)
                     || store.is_some_and(|store| !store.intact_groups.contains(&group.id))
             })
         };
-        private.damaged = self.map.groups.values().filter(lost).map(|group| group.id).collect();
+        let lost = self.map.groups.values().filter(lost).map(|group| group.id).collect();
+        self.nodes.set_damaged(id, lost, touched);
         for store in opened.iter().filter(|store| store.failed_before) {
             self.mark_possible_loss(id, store.id, touched);
         }
@@ -246,6 +248,10 @@ impl ClusterState {
         );
     }
 
+    pub(super) fn node(&self, node: NodeId) -> Result<&Node, StateError> {
+        self.map.nodes.get(&node).ok_or(StateError::NodeNotFound { node })
+    }
+
     /// Ends all attachments of a node.
     pub(super) fn detach_all(&mut self, id: NodeId, touched: &mut Touched) {
         let is_attached = |volume: &Volume| volume.attached_nodes.contains(&id);
@@ -286,13 +292,8 @@ impl ClusterState {
     /// Clears the damage of a promoted learner, which has all writes of `group` again.
     /// Does nothing if another incarnation is registered now: that one reported its own damage.
     pub(super) fn clear_damage(&mut self, replica: &Member, group: GroupId, touched: &mut Touched) {
-        let node = replica.node;
-        if !self.is_registered(node, replica.incarnation) {
-            return;
-        }
-        let private = self.nodes.get_mut(&node).expect("members are nodes of the map");
-        if private.damaged.remove(&group) {
-            touched.nodes.insert(node);
+        if self.is_registered(replica.node, replica.incarnation) {
+            self.nodes.clear_damage(replica.node, group, touched);
         }
     }
 }

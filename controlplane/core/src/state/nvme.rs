@@ -10,11 +10,12 @@
 mod invariants;
 mod paths;
 mod reservations;
+mod table;
 
 use std::sync::Arc;
 
 use xsan_formats::ids::VolumeId;
-use xsan_formats::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, NVME_HOSTS_MAX, VOLUME_EXPORTS_MAX};
+use xsan_formats::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, VOLUME_EXPORTS_MAX};
 use xsan_formats::map::{Access, Volume};
 use xsan_formats::nvme::UUID_BYTES;
 use xsan_formats::objects::is_internal;
@@ -24,33 +25,23 @@ use super::attach::is_owned_by_other;
 use super::command::{AddNvmeHost, CommandError, ExportVolume, Reply, TakeOver, UnexportVolume};
 use super::error::StateError;
 use super::uses::Intent;
-use super::{ClusterState, Touched, check_name};
+use super::{ClusterState, Touched};
+use table::Edit;
+pub(super) use table::Hosts;
 
 const HOST: &str = "NVMe host";
-/// Higher numbers are reserved.
-const NAMESPACE_MAX: u32 = u32::MAX - 2;
-/// Left out in a saved state, for later exports. Linux counts through all lower numbers at each scan.
-const NUMBERS_SKIPPED: u32 = 1 << 16;
 
 impl ClusterState {
-    pub const fn nvme(&self) -> &Arc<NvmeTable> {
+    pub fn nvme(&self) -> &Arc<NvmeTable> {
         &self.nvme
     }
 
-    fn change_nvme(&mut self, touched: &mut Touched) -> &mut NvmeTable {
-        touched.nvme = true;
-        let version = self.next_version().0;
-        let table = Arc::make_mut(&mut self.nvme);
-        table.version = version;
-        table
+    const fn nvme_edit<'a>(&self, touched: &'a mut Touched) -> Edit<'a> {
+        Edit { version: self.next_version(), touched }
     }
 
     fn change_host(&mut self, id: u32, touched: &mut Touched) -> &mut NvmeHost {
-        self.change_nvme(touched)
-            .hosts
-            .iter_mut()
-            .find(|host| host.id == id)
-            .expect("the caller has found it")
+        self.nvme.change_host(id, &mut self.nvme_edit(touched))
     }
 
     fn change_namespace(&mut self, id: VolumeId, touched: &mut Touched) -> &mut NvmeNamespace {
@@ -88,46 +79,7 @@ impl ClusterState {
         add: &AddNvmeHost,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let new = add.host.as_ref().ok_or(CommandError::Field { field: "host" })?;
-        let (name, revision) = (new.name.clone(), self.next_version().0);
-        check_name(HOST, &name)?;
-        let old = self.nvme.host_named(&name).cloned();
-        if old.as_ref().is_some_and(|old| old.request == new.request) {
-            return Ok(Reply::Done);
-        } else if old.is_some() && !add.replaces {
-            return Err(StateError::CatalogExists { what: HOST, name });
-        } else if self.nvme.host_with(&new.nqn).is_some_and(|other| other.name != name) {
-            let problem =
-                "another host has this NQN; a cloned machine needs its own /etc/nvme/hostnqn".to_owned();
-            return Err(StateError::CatalogInvalid { what: HOST, name, problem });
-        } else if old.as_ref().is_some_and(|old| old.active.is_some() && !old.volumes.is_empty()) {
-            // Linux removes the devices when its secret is refused, even if they are mounted.
-            let problem = "it uses its volumes; unmount them and run nvme disconnect there, or shut it out with xsan-cli nvme unexport".to_owned();
-            return Err(StateError::CatalogInvalid { what: HOST, name, problem });
-        }
-        let new = NvmeHost {
-            revision,
-            controllers: Vec::new(),
-            active: None,
-            active_since: 0,
-            volumes: Vec::new(),
-            ..new.clone()
-        };
-        if let Some(NvmeHost { id, volumes, created_unix_ms, .. }) = old {
-            *self.change_host(id, touched) = NvmeHost { id, volumes, created_unix_ms, ..new };
-            return Ok(Reply::Done);
-        }
-        if self.nvme.hosts.len() >= NVME_HOSTS_MAX {
-            return Err(StateError::CatalogFull { what: "NVMe hosts", max: NVME_HOSTS_MAX });
-        }
-        let id = self.nvme.last_host.checked_add(1).ok_or(StateError::IdsUsedUp { what: HOST })?;
-        let table = self.change_nvme(touched);
-        if table.subsystem.is_empty() {
-            table.subsystem.clone_from(&add.subsystem);
-        }
-        table.last_host = id;
-        table.hosts.push(NvmeHost { id, ..new });
-        Ok(Reply::Done)
+        self.nvme.add(add, &mut self.nvme_edit(touched)).map(|()| Reply::Done)
     }
 
     pub(super) fn remove_nvme_host(
@@ -135,12 +87,7 @@ impl ClusterState {
         remove: &DeleteNvmeHostRequest,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let Some(host) = self.nvme.host_named(&remove.name) else { return Ok(Reply::Done) };
-        if !host.volumes.is_empty() {
-            return Err(StateError::NvmeHostInUse { name: host.name.clone(), count: host.volumes.len() });
-        }
-        self.change_nvme(touched).hosts.retain(|host| host.name != remove.name);
-        Ok(Reply::Done)
+        self.nvme.remove(&remove.name, &mut self.nvme_edit(touched)).map(|()| Reply::Done)
     }
 
     /// Exports a volume, or changes whether its export is read-only.
@@ -159,7 +106,11 @@ impl ClusterState {
         }
         self.check_may_export(volume, &host, read_only)?;
         if let Some(old) = old {
-            let number = if old.was_writable { self.new_number(touched)? } else { old.number };
+            let number = if old.was_writable {
+                self.nvme.new_number(&mut self.nvme_edit(touched))?
+            } else {
+                old.number
+            };
             // It gets a new path, so that no write lands behind the change.
             let changed = NvmeExport { read_only, number, was_writable: read_only, ..old.without_path() };
             *self.change_export(id, host.id, touched) = changed;
@@ -172,7 +123,7 @@ impl ClusterState {
         let has_others = volume.attached_nodes.len() > volume.path_tokens().count().min(1);
         let needs_fence = volume.snapshot_of.is_none() && has_others;
         let number = match volume.nvme.as_ref().map_or(0, |namespace| namespace.number) {
-            0 => self.new_number(touched)?,
+            0 => self.nvme.new_number(&mut self.nvme_edit(touched))?,
             shared => shared,
         };
         if needs_fence {
@@ -188,15 +139,6 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    fn new_number(&mut self, touched: &mut Touched) -> Result<u32, StateError> {
-        if self.nvme.last_namespace >= NAMESPACE_MAX {
-            return Err(StateError::IdsUsedUp { what: "namespace" });
-        }
-        let table = self.change_nvme(touched);
-        table.last_namespace += 1;
-        Ok(table.last_namespace)
-    }
-
     /// Gives the exports of a saved state new numbers. A host may lose an export before that state is restored.
     pub fn renumber_exports(&mut self) {
         let exported = self.map.volumes.values().filter(|volume| volume.nvme.is_some());
@@ -204,10 +146,7 @@ impl ClusterState {
         if self.nvme.version == 0 {
             return;
         }
-        let table = Arc::make_mut(&mut self.nvme);
-        let mut number =
-            table.last_namespace.saturating_add(NUMBERS_SKIPPED).min(NAMESPACE_MAX - EXPORTS_MAX as u32);
-        table.last_namespace = table.last_namespace.max(number + exported.len() as u32);
+        let mut number = self.nvme.skip_numbers(exported.len() as u32);
         for id in exported {
             let namespace = self.change_namespace(id, touched);
             number += 1;

@@ -57,9 +57,8 @@ impl ClusterState {
 
     /// Returns the volumes that follow a policy.
     pub fn followers(&self, policy: &str) -> impl Iterator<Item = &Volume> {
-        let follows = move |volume: &&Volume| {
-            volume.policy == policy && self.volumes.get(&volume.id).is_some_and(|v| v.follows_policy)
-        };
+        let follows =
+            move |volume: &&Volume| volume.policy == policy && self.volumes.get(volume.id).follows_policy;
         self.map.volumes.values().filter(follows)
     }
 
@@ -130,7 +129,7 @@ impl ClusterState {
         }
         self.policies.set(policy.clone(), touched)?;
         for id in followers {
-            let private = self.volumes.get(&id).copied().unwrap_or_default();
+            let private = self.volumes.get(id);
             let volume = self.map.volumes.get_mut(&id).expect("a follower is a volume");
             let durability = if private.own_durability { volume.durability } else { policy.durability };
             let limits = with_own(policy.limits, private.own_limits);
@@ -154,7 +153,7 @@ impl ClusterState {
             followers.iter().map(|id| self.map.volumes[id].size_bytes).fold(0, u64::saturating_add);
         for id in followers {
             let volume = self.map.volumes[id].clone();
-            let keeps_count = self.volumes.get(id).is_some_and(|private| private.own_replica_count);
+            let keeps_count = self.volumes.get(*id).own_replica_count;
             if let Some(wanted) = self.other_pool(&volume, policy, keeps_count) {
                 let all_follow = self.volumes_of(volume.lineage).all(|other| followers.contains(&other.id));
                 self.move_to(&volume, &self.with_first_group_count(wanted, size_bytes), all_follow, touched)?;
@@ -221,7 +220,7 @@ impl ClusterState {
     pub(super) fn other_pool(&self, volume: &Volume, policy: &Policy, keeps_count: bool) -> Option<Pool> {
         let pool = &self.map.pools[&self.destination(volume)];
         // With its earlier policy, a moving volume gets its earlier replica count.
-        let is_earlier = self.earlier.get(&volume.id).is_some_and(|earlier| earlier.policy == policy.name);
+        let is_earlier = self.volumes.earlier(volume.id).is_some_and(|earlier| earlier.policy == policy.name);
         let kept = if is_earlier { &self.map.pools[&self.origin(volume)] } else { pool };
         let replica_count = match policy.replica_count {
             _ if keeps_count => kept.replica_count,
@@ -253,11 +252,11 @@ impl ClusterState {
     /// Gives a volume the values of a policy that do not concern its place.
     pub(super) fn follow(&mut self, id: VolumeId, policy: &Policy, touched: &mut Touched) {
         let volume = self.map.volumes.get_mut(&id).expect("the caller has found it");
-        let before = (volume.clone(), self.volumes.get(&id).copied());
+        let before = (volume.clone(), self.volumes.get(id));
         volume.policy.clone_from(&policy.name);
         (volume.durability, volume.limits) = (policy.durability, policy.limits);
         (volume.compression, volume.priority) = (policy.compression, policy.priority);
-        let private = self.volumes.entry(id).or_default();
+        let private = self.volumes.edit(id);
         *private = VolumePrivate {
             follows_policy: true,
             own_durability: false,
@@ -265,7 +264,7 @@ impl ClusterState {
             own_limits: LimitsChange::default(),
             ..*private
         };
-        if before != (volume.clone(), Some(*private)) {
+        if before != (volume.clone(), *private) {
             touched.volumes.insert(id);
         }
     }

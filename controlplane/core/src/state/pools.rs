@@ -11,7 +11,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::Volume;
-use xsan_formats::proto::{self, FileOwner, FileResize};
+use xsan_formats::proto::{self, FileResize};
 
 use super::command::{NewVolume, Reply, ServePool};
 use super::error::StateError;
@@ -45,7 +45,8 @@ impl ClusterState {
         let values = |one: &'a Volume| {
             (&one.policy, one.durability, self.map.pools[&self.destination(one)].replica_count)
         };
-        let has_limits = |file: &Volume| self.volumes[&file.id].own_limits != proto::LimitsChange::default();
+        let has_limits =
+            |file: &Volume| self.volumes.get(file.id).own_limits != proto::LimitsChange::default();
         let follows =
             move |file: &&'a Volume| has_files && values(file) == values(parent) && !has_limits(file);
         self.pool_files(&parent.libvirt_pool).filter(follows)
@@ -106,14 +107,9 @@ impl ClusterState {
         Err(StateError::PoolFull { pool, parent, wanted, limit })
     }
 
-    /// See `proto::SetOvercommitRequest`. `None`: 100.
-    pub fn overcommit_percent(&self, parent: VolumeId) -> Option<u32> {
-        self.volumes.get(&parent)?.overcommit_percent
-    }
-
     /// The limit of all files of a pool together, if its parent has this size.
     pub(super) fn pool_limit(&self, parent: &Volume, size_bytes: u64) -> u64 {
-        match self.overcommit_percent(parent.id).unwrap_or(100) {
+        match self.volumes.overcommit_percent(parent.id).unwrap_or(100) {
             0 => u64::MAX,
             percent => u64::try_from(u128::from(size_bytes) * u128::from(percent) / 100).unwrap_or(u64::MAX),
         }
@@ -134,20 +130,14 @@ impl ClusterState {
         }
         let wanted = self.pool_files(&pool).map(|file| file.size_bytes).fold(0, u64::saturating_add);
         let percent = Some(set.percent).filter(|percent| *percent != 100);
-        let earlier =
-            std::mem::replace(&mut self.volumes.entry(parent.id).or_default().overcommit_percent, percent);
+        let earlier = std::mem::replace(&mut self.volumes.edit(parent.id).overcommit_percent, percent);
         let limit = self.pool_limit(&parent, parent.size_bytes);
         if wanted > limit {
-            self.volumes[&parent.id].overcommit_percent = earlier;
+            self.volumes.edit(parent.id).overcommit_percent = earlier;
             return Err(StateError::PoolFull { pool, parent: parent.name, wanted, limit });
         }
         touched.volumes.extend((earlier != percent).then_some(parent.id));
         Ok(Reply::Done)
-    }
-
-    /// Owner and permissions of a file, or of the directory of a parent's pool. `None`: they were never changed.
-    pub fn file_owner(&self, id: VolumeId) -> Option<FileOwner> {
-        self.volumes.get(&id)?.owner
     }
 
     pub(super) fn set_file_owner(
@@ -157,23 +147,8 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let id = VolumeId(set.volume);
         self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
-        if self.file_owner(id) != set.owner {
-            self.volumes.entry(id).or_default().owner = set.owner;
-            touched.volumes.insert(id);
-        }
+        self.volumes.set_owner(id, set.owner, touched);
         Ok(Reply::Done)
-    }
-
-    /// Whether the last change of a file's size was a write behind its end. That is no order to resize a disk.
-    pub fn has_grown(&self, id: VolumeId) -> bool {
-        self.volumes.get(&id).is_some_and(|private| private.has_grown)
-    }
-
-    pub(super) fn set_grown(&mut self, id: VolumeId, has_grown: bool, touched: &mut Touched) {
-        if self.has_grown(id) != has_grown {
-            self.volumes.entry(id).or_default().has_grown = has_grown;
-            touched.volumes.insert(id);
-        }
     }
 
     /// Changes the size of a file for a program that has it open.
@@ -193,7 +168,7 @@ impl ClusterState {
             return Err(StateError::VolumeErasing { name: volume.name });
         }
         let reply = self.set_size(&volume.name, resize.size_bytes, shrinker, touched)?;
-        self.set_grown(id, resize.kind() == FileResize::Grow, touched);
+        self.volumes.set_grown(id, resize.kind() == FileResize::Grow, touched);
         Ok(reply)
     }
 
@@ -203,7 +178,7 @@ impl ClusterState {
         let parent = pool_of(&new.name).and_then(|pool| self.pool_parent(pool));
         let Some(parent) = parent.filter(|_| new.policy.is_empty()) else { return new };
         new.policy.clone_from(&parent.policy);
-        let own = self.volumes.get(&parent.id).copied().unwrap_or_default();
+        let own = self.volumes.get(parent.id);
         if own.own_replica_count && new.replica_count == 0 {
             new.replica_count = self.map.pools[&parent.pool].replica_count;
         }
@@ -233,9 +208,8 @@ impl ClusterState {
             }
             self.admit(volume, Intent::EndPool)?;
             pool.clone_into(&mut self.map.volumes[&id].libvirt_pool);
-            if let Some(private) = self.volumes.get_mut(&id) {
-                (private.owner, private.overcommit_percent) = (None, None);
-            }
+            let private = self.volumes.edit(id);
+            (private.owner, private.overcommit_percent) = (None, None);
             touched.volumes.insert(id);
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))

@@ -68,7 +68,7 @@ impl ClusterState {
 
     /// A snapshot counts from its freeze on. Those of mirrors and schedules do not: they are taken for many tenants at once.
     fn counted_names(&self, volume: &Volume) -> u64 {
-        let mirror = self.mirror_of(volume.id);
+        let mirror = self.mirrors.of(volume.id);
         if let Some(origin) = volume.snapshot_of.and_then(|id| self.map.volumes.get(&id)) {
             return u64::from(
                 mirror.is_none() && (!self.is_scheduled(volume) || self.schedule_of(origin).is_empty()),
@@ -84,7 +84,7 @@ impl ClusterState {
             };
             new.snapshots.iter().any(|(id, name)| *id == volume.id && !is_due(name))
         };
-        1 + u64::from(self.freezes.iter().any(|freeze| counts(&freeze.new)))
+        1 + u64::from(self.freezes.all().iter().any(|freeze| counts(&freeze.new)))
     }
 
     pub fn provisions(&self, prefix: &str) -> Provisions {

@@ -19,31 +19,12 @@ use super::error::StateError;
 use super::{ClusterState, Touched};
 
 impl ClusterState {
-    /// Whether the cluster was recovered without this node, and the node has not rejoined.
-    pub fn is_fenced(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|private| private.fenced_at.is_some())
-    }
-
-    /// Whether the cluster was ever recovered.
-    pub const fn is_recovered(&self) -> bool {
-        !self.fenced_clusters.is_empty()
-    }
-
-    /// Whether the cluster had an id with this digest before a recovery.
-    pub fn was_cluster(&self, digest: u64) -> bool {
-        self.fenced_clusters.contains(&digest)
-    }
-
-    /// The digests for which `was_cluster` holds.
-    pub fn former_clusters(&self) -> &[u64] {
-        &self.fenced_clusters
-    }
-
     /// The groups that cannot continue with `node` alone.
     pub fn groups_lacking_at(&self, node: NodeId) -> Vec<GroupId> {
         let has_copy = |group: &Group| {
             let mut copies = group.holders().chain(group.newcomers());
-            copies.any(|member| member.node == node && !member.damaged) && !self.is_damaged(node, group.id)
+            copies.any(|member| member.node == node && !member.damaged)
+                && !self.nodes.is_damaged(node, group.id)
         };
         self.groups().filter(|(_, group)| !has_copy(group)).map(|(_, group)| group.id).collect()
     }
@@ -58,7 +39,7 @@ impl ClusterState {
     pub fn may_raise_minimum(&self, pool: &Pool) -> bool {
         let Some(usual) = pool.usual_min_replicas else { return false };
         pool.groups().map(|id| &self.map.groups[&id]).all(|group| {
-            let acting = group.acting().filter(|member| !self.is_fenced(member.node)).count();
+            let acting = group.acting().filter(|member| !self.nodes.is_fenced(member.node)).count();
             group.is_settled() && acting >= usize::from(usual)
         })
     }
@@ -66,22 +47,13 @@ impl ClusterState {
     pub(super) fn recover(&mut self, command: &Recover, touched: &mut Touched) -> Result<Reply, StateError> {
         let survivor = NodeId(command.node);
         let log_end = command.log_end.ok_or(CommandError::Field { field: "log_end" })?;
-        self.private_mut(survivor)?.0.fenced_at = None;
-        for (id, private) in self.nodes.iter_mut().filter(|(id, _)| **id != survivor) {
-            // A node that an earlier recovery has fenced has none of the entries since.
-            private.fenced_at.get_or_insert(log_end);
-            touched.nodes.insert(*id);
-        }
-        touched.nodes.insert(survivor);
+        self.nodes.recover(self.node(survivor)?.id, log_end, &command.clusters, touched);
         let lower = |pool: &mut Pool| {
             pool.usual_min_replicas = Some(pool.wanted_min_replicas());
             pool.min_replicas = 1;
             touched.pools.insert(pool.id);
         };
         change_where(&mut self.map.pools, |pool| pool.min_replicas > 1, lower);
-        self.fenced_clusters.extend(&command.clusters);
-        self.fenced_clusters.sort_unstable();
-        self.fenced_clusters.dedup();
         Ok(Reply::Done)
     }
 
@@ -93,16 +65,8 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         let id = NodeId(command.node);
         let log_end = command.log_end.ok_or(CommandError::Field { field: "log_end" })?;
-        let (private, name) = self.private_mut(id)?;
-        if private.instance != command.instance {
-            return Err(StateError::NodeNotFound { node: id });
-        }
-        let recovered = private.fenced_at.or(private.rejoined_at);
-        if recovered.is_none_or(|recovered| log_end.is_after(&recovered)) {
-            return Err(StateError::AheadOfRecovery { name });
-        }
-        (private.fenced_at, private.rejoined_at) = (None, recovered);
-        touched.nodes.insert(id);
+        let node = self.map.nodes.get(&id).filter(|_| self.nodes.instance(id) == command.instance);
+        self.nodes.rejoin(node.ok_or(StateError::NodeNotFound { node: id })?, log_end, touched)?;
         Ok(Reply::Done)
     }
 
@@ -134,7 +98,7 @@ mod tests {
     const END: LogPosition = LogPosition { term: 3, index: 50 };
 
     fn rejoin(state: &mut ClusterState, node: u32, term: u64, index: u64) -> Option<Code> {
-        let instance = state.nodes[&NodeId(node)].instance;
+        let instance = state.nodes.instance(NodeId(node));
         let request =
             RejoinRequest { node, instance, log_end: Some(LogPosition { term, index }), founding: 7 };
         match state.apply(&Command::Rejoin(request)).0 {
@@ -147,16 +111,16 @@ mod tests {
     fn only_a_node_whose_log_is_not_newer_rejoins() {
         let mut state = sample::state(3, 3);
         state.apply(&Command::Recover(Recover { node: 1, log_end: Some(END), clusters: vec![7] }));
-        assert_eq!([1, 2, 3].map(|node| state.is_fenced(NodeId(node))), [false, true, true]);
+        assert_eq!([1, 2, 3].map(|node| state.nodes.is_fenced(NodeId(node))), [false, true, true]);
         assert_eq!(ClusterState::from_image(state.image()).expect("a good image"), state);
-        assert!(state.was_cluster(7) && state.candidates(&[].into()).len() == 1);
+        assert!(state.nodes.was_cluster(7) && state.candidates(&[].into()).len() == 1);
 
         let raise = Command::RestoreMinimum(RestoreMinimum { pool: 1 });
         state.apply(&raise);
         assert_eq!(state.map().pools[&PoolId(1)].min_replicas, 1);
         for (term, index) in [(3, 51), (4, 10)] {
             assert_eq!(rejoin(&mut state, 2, term, index), Some(Code::RecoveryRefused));
-            assert!(state.is_fenced(NodeId(2)));
+            assert!(state.nodes.is_fenced(NodeId(2)));
         }
         assert_eq!((rejoin(&mut state, 2, 3, 50), rejoin(&mut state, 3, 2, 60)), (None, None));
         let repeated = [50, 51].map(|index| rejoin(&mut state, 2, 3, index));

@@ -123,7 +123,7 @@ impl ClusterState {
             return Some(format!("{name} was written after a later snapshot, clone or rollback"));
         }
         let volume = volumes.find(|volume| volume.top == layer)?;
-        let has_grown = self.ends_clean(volume.id)
+        let has_grown = self.volumes.ends_clean(volume.id)
             && volume.erasing_since.is_none()
             && found.last_page > 0
             && found.last_page >= volume.size_bytes;

@@ -31,7 +31,7 @@ impl ClusterState {
         let change = command.change.as_ref().ok_or(CommandError::Field { field: "change" })?;
         let user_count = self.roster().users.len();
         if let Change::RemovePeer(name) = change
-            && let Some(mirror) = self.mirrors().find(|mirror| mirror.peer == *name)
+            && let Some(mirror) = self.mirrors.iter().find(|mirror| mirror.peer == *name)
         {
             let problem = format!("it needs peer {name}; delete the mirror first");
             return Err(StateError::MirrorRefused { name: mirror.name.clone(), problem });

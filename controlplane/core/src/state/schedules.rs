@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use xsan_formats::command::body;
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::VolumeId;
 use xsan_formats::map::Volume;
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::{ObjectStore, SnapshotRule, StoreKind};
@@ -20,7 +19,7 @@ use crate::schedule;
 impl ClusterState {
     /// The rules by which a volume gets and loses snapshots. A file system has them at its data volume.
     pub fn schedule_of(&self, volume: &Volume) -> &[SnapshotRule] {
-        let follows = self.volumes.get(&volume.id).is_some_and(|private| private.follows_policy);
+        let follows = self.volumes.get(volume.id).follows_policy;
         let policy = self.policies.recorded(&volume.policy);
         policy
             .filter(|_| {
@@ -42,11 +41,6 @@ impl ClusterState {
     pub fn is_scheduled(&self, snapshot: &Volume) -> bool {
         let volume = snapshot.snapshot_of.and_then(|id| self.map.volumes.get(&id));
         volume.is_some_and(|volume| !self.schedule_of(volume).is_empty()) && self.is_of_schedule(snapshot)
-    }
-
-    /// The time before which no schedule deletes a snapshot.
-    pub fn spared_until_unix_ms(&self, snapshot: VolumeId) -> u64 {
-        self.volumes.get(&snapshot).map_or(0, |private| private.spared_until_unix_ms)
     }
 
     /// The snapshots that are deleted with a volume. Its schedule would replace them faster than a user deletes them.
@@ -88,7 +82,7 @@ impl ClusterState {
         let named = BTreeSet::from_iter(named);
         for one in schedule::shortened(before, self, unix_ms) {
             let until = if named.contains(&one.snapshot.0) { 0 } else { one.old_end_unix_ms };
-            self.volumes.entry(one.snapshot).or_default().spared_until_unix_ms = until;
+            self.volumes.edit(one.snapshot).spared_until_unix_ms = until;
             touched.volumes.insert(one.snapshot);
         }
     }

@@ -7,7 +7,6 @@
 //! - The end of a scrub counts once, even if it is reported again: the next order has another number.
 
 use xsan_formats::ids::{GroupId, Lineage};
-use xsan_formats::map::Pool;
 use xsan_formats::proto::{self, LineageRange, ScrubFindings, ScrubResult, ScrubWish};
 
 use super::command::{CommandError, EndScrubs, Reply, WishScrubs};
@@ -119,19 +118,6 @@ impl GroupScrubs {
 }
 
 impl ClusterState {
-    pub fn scrubs(&self, group: GroupId) -> GroupScrubs {
-        self.scrubs.get(&group).copied().unwrap_or_default()
-    }
-
-    /// A group without history has no entry, so that equal states compare as equal.
-    pub(super) fn set_scrubs(&mut self, group: GroupId, scrubs: GroupScrubs) {
-        if scrubs == GroupScrubs::default() {
-            self.scrubs.remove(&group);
-        } else {
-            self.scrubs.insert(group, scrubs);
-        }
-    }
-
     /// Requests scrubs of the groups. Without a wish, cancels earlier ones.
     pub(super) fn wish_scrubs(
         &mut self,
@@ -141,7 +127,7 @@ impl ClusterState {
         let request = command.wish;
         let mut changed = 0;
         for group in command.groups.iter().copied().map(GroupId) {
-            let scrubs = self.scrubs(group);
+            let scrubs = self.histories.scrubs(group);
             if scrubs.request == request || !self.map.groups.contains_key(&group) {
                 continue;
             }
@@ -151,7 +137,7 @@ impl ClusterState {
             if is_light && scrubs.request.is_some_and(|request| request.deep) {
                 continue;
             }
-            self.set_scrubs(group, GroupScrubs { request, ..scrubs });
+            self.histories.set_scrubs(group, GroupScrubs { request, ..scrubs });
             touched.groups.insert(group);
         }
         Ok(Reply::Groups { changed, refused: 0 })
@@ -164,30 +150,13 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         for report in &command.scrubs {
             let end = ScrubEnd::try_from(*report)?;
-            let mut scrubs = self.scrubs(end.group);
+            let mut scrubs = self.histories.scrubs(end.group);
             if self.map.groups.contains_key(&end.group) && scrubs.record(&end, command.unix_ms) {
-                self.set_scrubs(end.group, scrubs);
+                self.histories.set_scrubs(end.group, scrubs);
                 touched.groups.insert(end.group);
             }
         }
         Ok(Reply::Done)
-    }
-
-    /// Gives the groups of a new pool the times of the last scrubs of the pool whose data they get.
-    pub(super) fn inherit_scrubs(&mut self, new: &Pool, old: &Pool) {
-        for (group, from) in new.groups().zip(Vec::from_iter(old.groups()).into_iter().cycle()) {
-            let GroupScrubs { light_unix_ms, deep_unix_ms, .. } = self.scrubs(from);
-            self.set_scrubs(group, GroupScrubs { light_unix_ms, deep_unix_ms, ..GroupScrubs::default() });
-        }
-    }
-
-    /// Sets the last scrub of new groups to their creation, so that their first scrub is one interval later.
-    pub(super) fn count_scrubs_from(&mut self, groups: &Touched, unix_ms: u64) {
-        for group in &groups.groups {
-            let made =
-                GroupScrubs { light_unix_ms: unix_ms, deep_unix_ms: unix_ms, ..GroupScrubs::default() };
-            self.set_scrubs(*group, made);
-        }
     }
 }
 

@@ -18,8 +18,10 @@
 //! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
 //! - Layers are never used again. So a stale replica never shows old data in a new layer.
 
+mod table;
+
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{Layer, Lineage, MapVersion, VolumeHandle, VolumeId};
+use xsan_formats::ids::{Layer, Lineage, VolumeHandle, VolumeId};
 use xsan_formats::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
 use xsan_formats::map::{Access, Frozen, Limits, Merge, Volume};
 use xsan_formats::objects::is_internal;
@@ -34,14 +36,8 @@ use super::limits::with_own;
 use super::uses::Intent;
 use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
 use crate::schedule::is_scheduled_name;
-
-/// A request for snapshots that has frozen its volumes.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Freeze {
-    pub new: NewSnapshots,
-    /// The first map with the frozen volumes.
-    pub since: MapVersion,
-}
+pub use table::Freeze;
+pub(super) use table::Freezes;
 
 /// Whether a text may stand behind the `@` of a name.
 pub(super) fn is_snapshot_name(name: &str) -> bool {
@@ -51,7 +47,7 @@ pub(super) fn is_snapshot_name(name: &str) -> bool {
 impl ClusterState {
     /// Requests for snapshots that have not ended, oldest first.
     pub fn freezes(&self) -> &[Freeze] {
-        &self.freezes
+        self.freezes.all()
     }
 
     /// Returns the snapshots of a volume, oldest first.
@@ -59,15 +55,6 @@ impl ClusterState {
         let lineage = self.map.volumes.get(&volume).map(|volume| volume.lineage);
         let related = lineage.into_iter().flat_map(|lineage| self.map.volumes.of_lineage(lineage));
         related.filter(move |other| other.snapshot_of == Some(volume))
-    }
-
-    /// A number that a snapshot shares only with its copies. Its name may be used again for other content.
-    pub fn content_id(&self, snapshot: VolumeId) -> u64 {
-        match self.volumes.get(&snapshot).copied().unwrap_or_default() {
-            // The request is random, but may have taken several snapshots.
-            VolumePrivate { content_id: 0, request, .. } => request ^ u64::from(snapshot.0),
-            copy => copy.content_id,
-        }
     }
 
     /// Returns the snapshots of a volume that belong to the schedule of its policy, oldest first.
@@ -78,19 +65,13 @@ impl ClusterState {
     pub(super) fn is_of_schedule(&self, snapshot: &Volume) -> bool {
         // A snapshot that was imported from another volume has that volume's names.
         let own = if is_internal(&snapshot.name) { SCHEDULED_CONTENT_ID } else { 0 };
-        is_scheduled_name(&snapshot.name)
-            && self.volumes.get(&snapshot.id).is_some_and(|private| private.content_id == own)
-    }
-
-    /// Whether a volume surely has no data.
-    pub fn is_unopened(&self, id: VolumeId) -> bool {
-        self.volumes.get(&id).is_some_and(|private| private.is_unopened)
+        is_scheduled_name(&snapshot.name) && self.volumes.get(snapshot.id).content_id == own
     }
 
     /// Whether a snapshot of the volume can begin now, and may have data.
     pub fn is_worth_a_snapshot(&self, volume: &Volume) -> bool {
         let may_have_data = self.scheduled_file_system(volume).is_some()
-            || !self.is_unopened(volume.id) && self.changeable(volume.id).is_ok();
+            || !self.volumes.is_unopened(volume.id) && self.changeable(volume.id).is_ok();
         may_have_data && self.admit(volume, Intent::Snapshot).is_ok()
     }
 
@@ -148,8 +129,7 @@ impl ClusterState {
 
     /// Whether this request for snapshots has begun before.
     pub(super) fn knows_snapshots(&self, request: u64) -> bool {
-        self.freezes.iter().any(|freeze| freeze.new.request == request)
-            || request != 0 && self.volumes.values().any(|volume| volume.request == request)
+        self.freezes.has(request) || self.volumes.knows_request(request)
     }
 
     pub(super) fn check_room_for(&self, new: &NewSnapshots) -> Result<(), StateError> {
@@ -177,7 +157,7 @@ impl ClusterState {
             touched.volumes.insert(*id);
         }
         self.tasks.on_snapshot_begun(new.request);
-        self.freezes.push(Freeze { new, since });
+        self.freezes.begin(new, since);
         Ok(Reply::Done)
     }
 
@@ -188,15 +168,11 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let EndSnapshot { request, taken } = *command;
-        let Some(index) = self.freezes.iter().position(|freeze| freeze.new.request == request) else {
-            return Ok(Reply::Done);
-        };
-        let count = self.freezes[index].new.snapshots.len() as u32;
-        let has_ids = self.next.volume.0.checked_add(count).is_some();
-        let freeze = self.freezes.remove(index);
-        for (id, name) in &freeze.new.snapshots {
+        let Some(new) = self.freezes.end(request) else { return Ok(Reply::Done) };
+        let has_ids = self.next.volume.0.checked_add(new.snapshots.len() as u32).is_some();
+        for (id, name) in &new.snapshots {
             if taken && has_ids {
-                self.add_snapshot(*id, name, &freeze.new, touched);
+                self.add_snapshot(*id, name, &new, touched);
             }
             self.map.volumes.get_mut(id).expect("a frozen volume is not deleted").frozen = None;
             touched.volumes.insert(*id);
@@ -240,7 +216,7 @@ impl ClusterState {
             VolumePrivate {
                 request,
                 content_id,
-                ends_clean: self.ends_clean(of),
+                ends_clean: self.volumes.ends_clean(of),
                 ..VolumePrivate::default()
             },
         );
@@ -314,7 +290,7 @@ impl ClusterState {
     ) -> Result<Reply, StateError> {
         self.check_volume_name(&new.name)?;
         if let Some(volume) = self.map.volume_named(&new.name) {
-            let same = self.volumes.get(&volume.id).is_some_and(|private| private.request == new.request);
+            let same = self.volumes.get(volume.id).request == new.request;
             let exists = StateError::VolumeExists { name: new.name.clone() };
             return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
         }
@@ -344,7 +320,7 @@ impl ClusterState {
         let top = self.add_layer(snapshot.lineage, snapshot.top, touched);
         // A clone follows the policy of its origin, and has its limits. A minimum of the origin alone stays there.
         let source = &self.map.volumes[&origin];
-        let private = self.volumes.get(&origin).copied().unwrap_or_default();
+        let private = self.volumes.get(origin);
         let own_limits = match self.feature_level() >= FeatureLevel::INHERITED_LIMITS {
             true => LimitsChange { iops_min: None, ..private.own_limits },
             false => LimitsChange::default(),
@@ -386,11 +362,11 @@ impl ClusterState {
             own_durability: private.own_durability,
             own_replica_count: private.own_replica_count,
             own_limits,
-            ends_clean: self.ends_clean(VolumeId(new.snapshot)),
+            ends_clean: self.volumes.ends_clean(VolumeId(new.snapshot)),
             ..VolumePrivate::default()
         };
         self.volumes.insert(id, own);
-        self.earlier.extend(self.earlier.get(&origin).cloned().map(|earlier| (id, earlier)));
+        self.volumes.set_earlier(id, self.volumes.earlier(origin).cloned());
         touched.volumes.insert(id);
         Ok(volume)
     }
@@ -428,25 +404,45 @@ impl ClusterState {
     pub(super) fn return_to(&mut self, id: VolumeId, touched: &mut Touched) -> Result<Reply, StateError> {
         let (snapshot, volume) = self.snapshot(id)?;
         let (below, size_bytes) = (snapshot.top, snapshot.size_bytes);
-        let Volume { lineage, top: dropped, .. } = self.map.volumes[&volume];
+        self.put_on(volume, volume, below, touched)?;
+        let present = self.map.volumes.get_mut(&volume).expect("a snapshot has its volume");
+        (present.size_bytes, present.erasing_since) = (size_bytes, None);
+        let reply = Reply::Volume(Box::new(present.clone()));
+        // A guest on a host that was cut off must not continue with other content.
+        self.locks.clear(volume);
+        self.volumes.edit(volume).ends_clean = self.volumes.ends_clean(id);
+        self.tasks.on_rolled_back(volume);
+        Ok(reply)
+    }
+
+    pub(super) fn has_room_for_layers(&self, count: u32) -> bool {
+        self.map.layer_end.0.checked_add(count + 3).is_some()
+            && self.map.layers.len() + count as usize <= LAYERS_MAX
+    }
+
+    /// Replaces the top of a volume by a new layer on `below`, which belongs to the lineage of `relative`.
+    pub(super) fn put_on(
+        &mut self,
+        id: VolumeId,
+        relative: VolumeId,
+        below: Layer,
+        touched: &mut Touched,
+    ) -> Result<(), StateError> {
         self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         if self.map.layers.len() >= LAYERS_MAX {
             return Err(StateError::TooManyLayers);
         }
+        let (old, theirs) = (self.map.volumes[&id].clone(), &self.map.volumes[&relative]);
+        let (lineage, pool, was_compressed) =
+            (theirs.lineage, theirs.pool, theirs.was_compressed || old.was_compressed);
+        let (dropped_from, dropped) = (old.lineage, old.top);
         let top = self.add_layer(lineage, below, touched);
-        let present = self.map.volumes.get_mut(&volume).expect("a snapshot has its volume");
         // With another handle, late writes of earlier clients are refused.
-        present.handle = VolumeHandle::from_counter(top);
-        (present.top, present.size_bytes) = (top, size_bytes);
-        present.erasing_since = None;
-        let reply = Reply::Volume(Box::new(present.clone()));
-        // A guest on a host that was cut off must not continue with other content.
-        self.locks.clear(volume);
-        self.volumes.entry(volume).or_default().ends_clean = self.ends_clean(id);
-        self.tasks.on_rolled_back(volume);
-        touched.volumes.insert(volume);
-        self.drop_unused_layer(lineage, dropped, touched);
-        Ok(reply)
+        let handle = VolumeHandle::from_counter(top);
+        self.map.volumes.insert(id, Volume { lineage, pool, top, handle, was_compressed, ..old });
+        touched.volumes.insert(id);
+        self.drop_unused_layer(dropped_from, dropped, touched);
+        Ok(())
     }
 
     /// Detaches a clone from its snapshot. Both keep their data: a layer stays as long as one of them uses it.

@@ -40,10 +40,11 @@ impl ClusterState {
             bucket_count: self.catalog.buckets_in(store.id).count() as u32,
             entry: Some(store.clone()),
             moving_to: String::new(),
-            was_recovered: self.is_recovered(),
+            was_recovered: self.nodes.is_recovered(),
             accepted_losses: self
+                .volumes
                 .accepted_losses(data.id)
-                .wrapping_add(self.accepted_losses(VolumeId(store.metadata_volume))),
+                .wrapping_add(self.volumes.accepted_losses(VolumeId(store.metadata_volume))),
         }
     }
 
@@ -127,7 +128,7 @@ impl ClusterState {
         let (kind, name) = (StoreKind::Files, new.name.as_str());
         check_name(kind.noun(), name)?;
         if let Some(store) = self.catalog.file_system(name) {
-            let is_repeated = self.volumes[&VolumeId(store.data_volume)].request == request;
+            let is_repeated = self.volumes.get(VolumeId(store.data_volume)).request == request;
             let exists = StateError::CatalogExists { what: kind.noun(), name: name.to_owned() };
             return if is_repeated { Ok(Reply::Done) } else { Err(exists) };
         }

@@ -160,7 +160,7 @@ impl ClusterState {
         if ending == TaskEnding::Silent && (task.is_interrupted || task.reports != end.reports) {
             return Ok(Reply::Done);
         }
-        if self.freezes.iter().any(|freeze| freeze.new.request == task.snapshot_request) {
+        if self.freezes.has(task.snapshot_request) {
             return Err(StateError::VolumeFrozen {
                 name: self.map.volumes[&VolumeId(task.volume)].name.clone(),
             });

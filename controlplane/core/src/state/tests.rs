@@ -2,6 +2,7 @@ mod groups;
 mod maintenance;
 mod records;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::command::{

@@ -19,15 +19,11 @@ use super::uses::Intent;
 use super::{ClusterState, Touched};
 
 impl ClusterState {
-    pub(super) fn ends_clean(&self, id: VolumeId) -> bool {
-        self.volumes.get(&id).is_some_and(|private| private.ends_clean)
-    }
-
     /// Whether a volume may have data behind its end, so that it can grow only after a truncation.
     pub fn needs_truncation(&self, volume: &Volume) -> bool {
         self.feature_level() >= FeatureLevel::TRUNCATION
             && volume.snapshot_of.is_none()
-            && !self.ends_clean(volume.id)
+            && !self.volumes.ends_clean(volume.id)
     }
 
     /// Like `needs_truncation`, for a program's file. Its writes cannot wait for the end of a move.
@@ -76,7 +72,7 @@ impl ClusterState {
             return Err(self.refusal_while_moving(volume));
         }
         self.map.volumes[&id].erasing_since = Some(self.next_version());
-        self.volumes.entry(id).or_default().ends_clean = false;
+        self.volumes.edit(id).ends_clean = false;
         touched.volumes.insert(id);
         Ok(())
     }
@@ -91,7 +87,7 @@ impl ClusterState {
         if self.map.volumes.get(&id).is_some_and(|volume| volume.erasing_since == Some(MapVersion(end.since)))
         {
             self.map.volumes[&id].erasing_since = None;
-            self.volumes.entry(id).or_default().ends_clean = true;
+            self.volumes.edit(id).ends_clean = true;
             touched.volumes.insert(id);
         }
         Ok(Reply::Done)

@@ -11,16 +11,17 @@ use std::collections::BTreeSet;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::Volume;
-use xsan_formats::objects::describe_volume;
-use xsan_formats::proto::{Hold, HoldMode, MirrorRole, ObjectStore, Task};
+use xsan_formats::objects::{describe_volume, is_internal};
+use xsan_formats::proto::{Hold, HoldMode, Mirror, MirrorRole, ObjectStore, Task};
 
 use super::ClusterState;
 use super::error::StateError;
 pub use table::{Answer, Intent, Use};
 
-/// The files of a pool are deleted by libvirt, which knows no mirrors.
-fn is_file(volume: &Volume) -> bool {
-    volume.name.contains('/') && volume.snapshot_of.is_none()
+/// Whether a member may be deleted. libvirt and tenants create and delete these, and know no mirrors.
+fn may_leave(mirror: &Mirror, volume: &Volume) -> bool {
+    let is_covered = mirror.name_patterns().cover(&volume.name) && !is_internal(&volume.name);
+    (volume.name.contains('/') || is_covered) && volume.snapshot_of.is_none()
 }
 
 fn unless_empty<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
@@ -97,7 +98,7 @@ impl ClusterState {
         let exported = || StateError::VolumeExported { name: name(), hosts: self.exported_to(volume) };
         match used {
             Use::Standby => {
-                let mirror = self.mirror_of(id).filter(|mirror| mirror.role() != MirrorRole::Primary)?;
+                let mirror = self.mirrors.of(id).filter(|mirror| mirror.role() != MirrorRole::Primary)?;
                 volume.snapshot_of.is_none().then(|| StateError::Standby {
                     object: self.describe(volume),
                     mirror: mirror.name.clone(),
@@ -105,7 +106,10 @@ impl ClusterState {
                 })
             }
             Use::Member | Use::MirroredFile => {
-                let mirror = self.mirror_of(id).filter(|_| is_file(volume) == (used == Use::MirroredFile))?;
+                let mirror = self
+                    .mirrors
+                    .of(id)
+                    .filter(|mirror| may_leave(mirror, volume) == (used == Use::MirroredFile))?;
                 Some(StateError::Mirrored { object: self.describe(volume), mirror: mirror.name.clone() })
             }
             Use::Export => (!volume.exports().is_empty()).then(exported),
@@ -124,7 +128,8 @@ impl ClusterState {
             }
             Use::Owner | Use::Reservation => {
                 let may_return = self.feature_level() >= FeatureLevel::HOLDS && !volume.owner.is_empty();
-                (may_return && self.is_reserved(id) == (used == Use::Reservation)).then(|| self.owned(volume))
+                (may_return && self.volumes.is_reserved(id) == (used == Use::Reservation))
+                    .then(|| self.owned(volume))
             }
             Use::Freeze => volume.frozen.map(|_| match self.store_of(id) {
                 Some(store) => StateError::FileSystemFrozen { name: store.name.clone() },
@@ -132,7 +137,7 @@ impl ClusterState {
             }),
             Use::Snapshots => {
                 let going = BTreeSet::from_iter(self.deleted_with(volume).map(|snapshot| snapshot.id));
-                let stays = |one: &&Volume| !going.contains(&one.id) && self.mirror_of(one.id).is_none();
+                let stays = |one: &&Volume| !going.contains(&one.id) && self.mirrors.of(one.id).is_none();
                 let snapshots =
                     unless_empty(self.snapshots_of(id).filter(stays).map(|one| one.name.clone()))?;
                 Some(StateError::HasSnapshots { name: name(), snapshots })

@@ -3,6 +3,8 @@
 //! The first volume with some placement (replica count, media, spread, encryption, code) also creates its common pool.
 //! The leader removes a pool that has been unused for a while.
 
+mod table;
+
 use std::collections::BTreeSet;
 
 use xsan_formats::command::body;
@@ -26,7 +28,9 @@ use super::error::StateError;
 use super::homes::at_home;
 use super::policy::places_alike;
 use super::uses::{Intent, Use};
-use super::{ClusterState, Touched, VolumePrivate, check_name, lineage_of};
+use super::{ClusterState, Touched, check_name, lineage_of};
+pub use table::Properties;
+pub(super) use table::VolumePrivate;
 
 impl ClusterState {
     pub(super) fn create_volume(
@@ -42,7 +46,7 @@ impl ClusterState {
         check_size(&new.name, new.size_bytes)?;
         let new = &self.with_policy_of_pool(new);
         if let Some(volume) = self.map.volume_named(&new.name) {
-            let same = self.volumes.get(&volume.id).is_some_and(|private| private.request == new.request);
+            let same = self.volumes.get(volume.id).request == new.request;
             let exists = StateError::VolumeExists { name: new.name.clone() };
             return if same { Ok(Reply::Volume(Box::new(volume.clone()))) } else { Err(exists) };
         }
@@ -65,7 +69,7 @@ impl ClusterState {
         let pool =
             self.pool_for(&new.name, &self.with_first_group_count(first.pool, new.size_bytes), touched)?;
         self.check_not_stranded(pool, &new.name)?;
-        self.count_scrubs_from(touched, new.created_unix_ms);
+        self.histories.count_scrubs_from(touched, new.created_unix_ms);
         self.next.volume = next;
         self.map.lineage_end = lineage_of(next);
         let volume = Volume {
@@ -230,13 +234,9 @@ impl ClusterState {
         let Some(pool) = unused else { return Ok(Reply::Done) };
         touched.pools.insert(pool);
         for group in self.map.remove_pool(pool) {
-            self.primary_since.remove(&group);
-            self.scrubs.remove(&group);
-            self.damage.remove(group);
+            self.histories.remove(group);
+            self.nodes.remove_group(group, touched);
             touched.groups.insert(group);
-            let damaged =
-                self.nodes.iter_mut().filter_map(|(id, node)| node.damaged.remove(&group).then_some(*id));
-            touched.nodes.extend(damaged);
         }
         Ok(Reply::Done)
     }
@@ -336,7 +336,7 @@ impl ClusterState {
             touched.volumes.insert(volume.id);
         }
         let volume = volume.clone();
-        self.set_grown(volume.id, false, touched);
+        self.volumes.set_grown(volume.id, false, touched);
         Ok(Reply::Volume(Box::new(volume)))
     }
 
@@ -371,7 +371,7 @@ impl ClusterState {
         for snapshot in Vec::from_iter(self.deleted_with(volume).map(|snapshot| snapshot.id.0)) {
             self.delete_volume(&DeleteVolume { volume: snapshot }, touched)?;
         }
-        if self.mirror_of(id).is_some() {
+        if self.mirrors.of(id).is_some() {
             return self.delete_mirrored_file(id, touched).map(|()| Reply::Done);
         }
         self.remove_volume(id, touched);
@@ -382,10 +382,10 @@ impl ClusterState {
     pub(super) fn remove_volume(&mut self, id: VolumeId, touched: &mut Touched) {
         self.outdate_clients(id, touched);
         let Some(Volume { lineage, top, .. }) = self.map.volumes.remove(&id) else { return };
-        self.volumes.remove(&id);
+        self.volumes.remove(id);
+        self.mirrors.mark(id, 0);
         self.locks.clear(id);
         self.holds.remove_volume(id);
-        self.earlier.remove(&id);
         self.tasks.remove_volume(id);
         self.drop_unused_layer(lineage, top, touched);
         self.drop_move(lineage, touched);

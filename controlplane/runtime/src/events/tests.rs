@@ -112,10 +112,10 @@ fn requested_scrubs_and_scrubs_with_findings_are_events() {
     state.apply(&Command::EndScrubs(EndScrubs { unix_ms: 6, scrubs: vec![(&end).into()] }));
     observer.look(3, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     // A periodic scrub that finds nothing, then one that finds a difference.
-    (end.number, end.findings) = (state.scrubs(group).deep_unix_ms, ScrubFindings::default());
+    (end.number, end.findings) = (state.histories().scrubs(group).deep_unix_ms, ScrubFindings::default());
     state.apply(&Command::EndScrubs(EndScrubs { unix_ms: u64::MAX - 9, scrubs: vec![(&end).into()] }));
     observer.look(4, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
-    (end.number, end.findings.differences) = (state.scrubs(group).deep_unix_ms, 1);
+    (end.number, end.findings.differences) = (state.histories().scrubs(group).deep_unix_ms, 1);
     state.apply(&Command::EndScrubs(EndScrubs { unix_ms: u64::MAX - 8, scrubs: vec![(&end).into()] }));
     observer.look(5, &state, |_| Health::Up, &NO_SLOW_NODES, &mut log);
     let object = format!("group {group}");

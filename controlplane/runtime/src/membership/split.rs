@@ -40,7 +40,7 @@ const fn object(check: Check) -> &'static str {
 pub fn ancestry(cluster: &ClusterId, state: &ClusterState, name: &str, address: SocketAddr) -> Ancestry {
     Ancestry {
         cluster: cluster.digest(),
-        former: state.former_clusters().to_vec(),
+        former: state.nodes().former_clusters().to_vec(),
         node: name.to_owned(),
         address: address.to_string(),
         ..Ancestry::default()
@@ -159,11 +159,11 @@ impl Split {
     pub async fn watch(self, known: Vec<String>) {
         loop {
             let state = self.handle.state();
-            if state.is_recovered() {
+            if state.nodes().is_recovered() {
                 let mut addresses = BTreeSet::from_iter(known.iter().cloned());
                 let nodes = || state.map().nodes.values();
                 addresses.extend(nodes().map(|node| node.control_address().to_string()));
-                for member in nodes().filter(|node| !state.is_fenced(node.id)) {
+                for member in nodes().filter(|node| !state.nodes().is_fenced(node.id)) {
                     addresses.remove(&member.control_address().to_string());
                 }
                 let own = self.own();

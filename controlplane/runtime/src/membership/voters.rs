@@ -37,7 +37,7 @@ pub async fn reconcile(handle: &RaftHandle, silence: &mut Silence) -> Result<(),
         return handle.change_voters(members.voters).await;
     }
     let state = handle.state();
-    for node in state.map().nodes.values().filter(|node| !state.is_fenced(node.id)) {
+    for node in state.map().nodes.values().filter(|node| !state.nodes().is_fenced(node.id)) {
         let id = u64::from(node.id.0);
         if !members.addresses.contains_key(&id) {
             let address = node.control_address().to_string();

@@ -75,7 +75,7 @@ fn disabled_scrubs_are_never_due_and_overdue_ones_are_reported() {
     let late = |state: &ClusterState, now| {
         state
             .groups()
-            .filter(|(_, group)| is_overdue(&state.settings(), &state.scrubs(group.id), now))
+            .filter(|(_, group)| is_overdue(&state.settings(), &state.histories().scrubs(group.id), now))
             .count()
     };
     assert_eq!(late(&state, NOW_UNIX_MS + 2 * DAY), 0);
@@ -104,13 +104,13 @@ fn groups_with_times_of_a_wrong_clock_are_due_at_once() {
     assert_eq!(due.len(), 256);
     let group = GroupId(due[0].group);
     assert!(
-        is_overdue(&state.settings(), &state.scrubs(group), now),
+        is_overdue(&state.settings(), &state.histories().scrubs(group), now),
         "the time of the last scrub is unknown"
     );
     for order in due {
         end(&mut state, &order, now);
     }
-    assert!(!is_overdue(&state.settings(), &state.scrubs(group), now));
+    assert!(!is_overdue(&state.settings(), &state.histories().scrubs(group), now));
     // Groups whose light scrub had a wrong time now had a deep scrub, or have one due.
     for order in all_orders(&state, now) {
         end(&mut state, &order, now);

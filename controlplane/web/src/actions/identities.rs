@@ -39,7 +39,7 @@ fn of_name(state: &ClusterState, name: &str) -> BTreeMap<String, String> {
         ("user", state.roster().user(name).map(|user| user.created_unix_ms)),
         ("NVMe host", state.nvme().host_named(name).map(|host| host.created_unix_ms)),
         ("schedule", state.backup_schedule(name).ok().map(|schedule| schedule.created_unix_ms)),
-        ("mirror", state.mirror(name).ok().map(|mirror| mirror.id)),
+        ("mirror", state.mirrors().named(name).ok().map(|mirror| mirror.id)),
         ("node", map.node_named(name).map(|node| node.id.0.into())),
     ];
     all.into_iter().filter_map(|(noun, id)| Some((noun.to_owned(), id?.to_string()))).collect()

@@ -197,7 +197,7 @@ impl History {
 
     fn of_guest(&mut self) -> Option<Command> {
         let (volume, node, guest) = (self.volume()?.id.0, self.node(), self.below(2));
-        let (server, run) = (self.state.pool_server(NodeId(node)), u64::from(node * 2 + guest));
+        let (server, run) = (self.state.nodes().pool_server(NodeId(node)), u64::from(node * 2 + guest));
         Some(match self.below(8) {
             0 => {
                 let (uuid, mode, origin) = (guest.to_string(), self.below(2) as i32, self.below(3) as i32);

@@ -13,7 +13,7 @@ use xsan_protocol::proto::command::RecordDamage;
 use xsan_protocol::proto::mirror_command::{Add, Create, ForcePromotion, Step};
 use xsan_protocol::proto::{
     BackupCommand, BackupPlan, GroupDamage, LostPages, MetaProcess, MirrorRole, MirrorSelection,
-    PolicyChange, SetBackupScheduleRequest, SetTenantQuotaRequest, backup_command,
+    NamePatterns, PolicyChange, SetBackupScheduleRequest, SetTenantQuotaRequest, backup_command,
 };
 
 use super::{NAMES, World};
@@ -88,6 +88,7 @@ impl World {
             object_stores: one("default"),
             pools: one("pool"),
             guests: Vec::new(),
+            patterns: Some(NamePatterns { prefixes: one("b"), all: false }),
         });
         let members = Some(Add { selection, ..Add::default() });
         assert!(self.step(
@@ -212,7 +213,7 @@ impl World {
             return;
         };
         let Some(group) = self.state(site).map().pools[&volume.pool].groups().next() else { return };
-        let mut blocks = self.state(site).damage(group).to_vec();
+        let mut blocks = self.state(site).histories().damage(group).to_vec();
         blocks.push(LostPages { lineage: volume.lineage.0, block: blocks.len() as u32, first: 0, last: 0 });
         if blocks.len() < 20 {
             self.model.on_pages_lost(site, &self.sites[site].state);

@@ -122,15 +122,18 @@ impl Model {
     }
 
     pub fn on_pages_lost(&mut self, site: usize, state: &ClusterState) {
-        let points =
-            state.mirror_with(MIRROR).into_iter().flat_map(|mirror| mirror.history().chain(&mirror.taking));
+        let points = state
+            .mirrors()
+            .with_id(MIRROR)
+            .into_iter()
+            .flat_map(|mirror| mirror.history().chain(&mirror.taking));
         self.damaged[site].extend(points.map(|point| point.id()));
     }
 
     pub fn on_refusal(&mut self, state: &ClusterState, command: &Command, message: &str) {
         match step_of(command) {
             Some(Step::BeginTransfer(_))
-                if state.mirror_with(MIRROR).is_some_and(|one| !one.points.is_empty()) =>
+                if state.mirrors().with_id(MIRROR).is_some_and(|one| !one.points.is_empty()) =>
             {
                 self.expect(Rule::NameStopsNoMirror, !message.contains("the standby has another"));
             }
@@ -142,7 +145,7 @@ impl Model {
     /// Checks a site that has been the primary for longer than it keeps points. Three may still be a base.
     pub fn check_expired(&mut self, state: &ClusterState, unix_ms: u64) {
         let Some(mirror) =
-            state.mirror_with(MIRROR).filter(|one| state.due_step(one, unix_ms, &[]).is_none())
+            state.mirrors().with_id(MIRROR).filter(|one| state.due_step(one, unix_ms, &[]).is_none())
         else {
             return;
         };
@@ -154,7 +157,8 @@ impl Model {
 
     pub fn check(&mut self, site: usize, (before, after): (&ClusterState, &ClusterState), command: &Command) {
         self.check_schedule(site, (before, after), command);
-        let (Some(old), Some(mirror)) = (before.mirror_with(MIRROR), after.mirror_with(MIRROR)) else {
+        let (Some(old), Some(mirror)) = (before.mirrors().with_id(MIRROR), after.mirrors().with_id(MIRROR))
+        else {
             return;
         };
         if let Some((point, transfer)) = mirror.taking.as_ref().zip(mirror.transfer.as_ref())
@@ -178,14 +182,14 @@ impl Model {
             _ => {}
         }
         if mirror.role() == MirrorRole::Standby {
-            let own = after.map().volumes.values().filter(|one| after.mirror_of(one.id).is_none());
+            let own = after.map().volumes.values().filter(|one| after.mirrors().of(one.id).is_none());
             self.own[site] = own.map(|one| (one.id, one.name.clone())).collect();
         } else {
             self.own[site]
                 .retain(|id, name| after.map().volumes.get(id).is_some_and(|one| one.name == *name));
             self.expect(
                 Rule::OwnVolumeStaysOwn,
-                self.own[site].keys().all(|id| after.mirror_of(*id).is_none()),
+                self.own[site].keys().all(|id| after.mirrors().of(*id).is_none()),
             );
         }
         if let Some(Step::Rehearse(_)) = step_of(command) {
@@ -213,11 +217,12 @@ impl Model {
         (before, after): (&ClusterState, &ClusterState),
         command: &Command,
     ) {
-        let mirror = after.mirror_with(MIRROR).expect("it was promoted");
+        let mirror = after.mirrors().with_id(MIRROR).expect("it was promoted");
         let is_left =
-            |file: &Volume| before.mirror_of(file.id).is_some() && after.mirror_of(file.id).is_none();
+            |file: &Volume| before.mirrors().of(file.id).is_some() && after.mirrors().of(file.id).is_none();
         self.expect(Rule::PoolHasNoLeftover, !after.pool_files("pool").any(is_left));
-        let was_warned = before.mirror_with(MIRROR).is_some_and(|old| before.standby_problem(old).is_some());
+        let was_warned =
+            before.mirrors().with_id(MIRROR).is_some_and(|old| before.standby_problem(old).is_some());
         if matches!(step_of(command), Some(Step::Promote(_))) && !was_warned {
             let (seen, encrypted) = members(after, mirror);
             let sent = &self.demoted.0;

@@ -35,7 +35,7 @@ fn take(state: &mut ClusterState, step: Step) -> anyhow::Result<bool> {
 /// Takes the steps that are due. Each worker succeeds at once.
 fn go_on(state: &mut ClusterState) -> anyhow::Result<()> {
     for _ in 0..4 {
-        let Some(mirror) = state.mirror_with(ID) else { break };
+        let Some(mirror) = state.mirrors().with_id(ID) else { break };
         let report = state.transfer_order(mirror).map(|order| {
             let place = Some(TransferPlace { index: order.volumes.len() as u32, offset: 0 });
             Step::Report(TransferReport { appointment: order.appointment, place, ..Default::default() })
@@ -64,9 +64,9 @@ fn offer() -> Option<MirrorSummary> {
         Step::Create(Create { name: "db".into(), peer: "other".into(), settings: None, members }),
     )
     .ok()?;
-    let new = state.summary(state.mirror_with(ID)?);
+    let new = state.summary(state.mirrors().with_id(ID)?);
     take(&mut state, hear(MirrorSummary { role: 0, ..new })).and_then(|_| go_on(&mut state)).ok()?;
-    Some(MirrorSummary { is_new: true, ..state.summary(state.mirror_with(ID)?) })
+    Some(MirrorSummary { is_new: true, ..state.summary(state.mirrors().with_id(ID)?) })
         .filter(|one| one.offer.is_some())
 }
 

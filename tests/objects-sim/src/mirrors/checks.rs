@@ -32,7 +32,7 @@ fn is_part_of(part: &Content, whole: &Content) -> bool {
 impl World {
     pub(super) fn check(&mut self, site: usize, before: &ClusterState, command: &Command) {
         let Some(mirror) = self.sites[site].mirror().cloned() else { return };
-        let old = before.mirror_with(MIRROR).unwrap_or(&mirror);
+        let old = before.mirrors().with_id(MIRROR).unwrap_or(&mirror);
         if let Some(point) = mirror.taking.as_ref().filter(|point| !point.is_received && old.taking.is_none())
         {
             self.record.moments.insert(point.id(), self.sites[site].content(&self.sites[site].state));
@@ -77,7 +77,7 @@ impl World {
         step: Option<&Step>,
     ) {
         let own = &self.sites[site];
-        let (Some(old), Some(mirror)) = (before.mirror_with(MIRROR), own.mirror()) else { return };
+        let (Some(old), Some(mirror)) = (before.mirrors().with_id(MIRROR), own.mirror()) else { return };
         let content = own.content(&own.state);
         let is_forced = matches!(step, Some(Step::ForcePromotion(_)));
         self.record.is_split |= is_forced && roles.0 != roles.1;

@@ -44,7 +44,9 @@ impl World {
     }
 
     pub(super) fn command(&mut self, site: usize) {
-        let Some(mirror) = self.sites[site].mirror().filter(|_| self.sites[site].is_up) else { return };
+        let Some(mirror) = self.sites[site].mirror().filter(|_| self.sites[site].is_up) else {
+            return;
+        };
         let any_point = (!mirror.points.is_empty()).then(|| self.random.pick(&mirror.points).id());
         let step = match self.random.below(16) {
             0..=4 => return self.hand_over(site),
@@ -155,7 +157,7 @@ impl World {
     /// A forced failover can bring back a member that has left the other site, where its name is then taken.
     fn free_names(&mut self, site: usize) {
         let state = self.sites[site].state.clone();
-        let ordinary = state.map().volumes.values().filter(|one| state.mirror_of(one.id).is_none());
+        let ordinary = state.map().volumes.values().filter(|one| state.mirrors().of(one.id).is_none());
         for volume in ordinary.filter(|one| one.name.starts_with("extra") && one.snapshot_of.is_none()) {
             if !volume.attached_nodes.is_empty() {
                 sample::close(&mut self.sites[site].state, &volume.name, 1);

@@ -46,7 +46,7 @@ impl Site {
     }
 
     pub fn mirror(&self) -> Option<&Mirror> {
-        self.state.mirror_with(MIRROR)
+        self.state.mirrors().with_id(MIRROR)
     }
 
     pub fn term(&self) -> u64 {
@@ -90,7 +90,7 @@ impl Site {
 
     /// The content that the mirror's volumes have in `state`.
     pub fn content(&self, state: &ClusterState) -> Content {
-        let members = state.mirror_with(MIRROR).into_iter().flat_map(|mirror| &mirror.members);
+        let members = state.mirrors().with_id(MIRROR).into_iter().flat_map(|mirror| &mirror.members);
         self.content_of(
             state,
             members.filter(|member| !member.has_left).map(|member| (member.id, member.volumes[0])),

@@ -268,13 +268,15 @@ impl World {
                 settles.for_each(|change| self.check_settled(GroupId(change.group)));
             }
             Command::SetMaintenance(set)
-                if before.is_in_maintenance(NodeId(set.node)) && !now.is_in_maintenance(NodeId(set.node)) =>
+                if before.nodes().is_in_maintenance(NodeId(set.node))
+                    && !now.nodes().is_in_maintenance(NodeId(set.node)) =>
             {
                 self.count("maintenance ended");
             }
             Command::LeaveNode(leave)
                 if Departure::from_number(leave.departure) == Some(Departure::Stays)
-                    && before.departure(NodeId(leave.node)) != now.departure(NodeId(leave.node)) =>
+                    && before.nodes().departure(NodeId(leave.node))
+                        != now.nodes().departure(NodeId(leave.node)) =>
             {
                 self.count("removal cancelled");
             }

@@ -47,7 +47,7 @@ impl World {
 
     /// Whether an operator has asked this node to leave the cluster.
     pub fn is_leaving(&self, host: usize) -> bool {
-        self.control.state.departure(self.hosts[host].node) != Departure::Stays
+        self.control.state.nodes().departure(self.hosts[host].node) != Departure::Stays
     }
 
     /// Loses a host and its data for good. Once its lease has ended, an operator removes the node by force.
@@ -82,7 +82,7 @@ impl World {
     /// An operator starts or ends the maintenance of a node. The host may restart during maintenance.
     pub fn fault_maintenance(&mut self, host: usize, other: usize) {
         let node = self.hosts[host].node;
-        let on = !self.control.state.is_in_maintenance(node);
+        let on = !self.control.state.nodes().is_in_maintenance(node);
         let force = self.random.one_in(4);
         self.propose(other, Command::SetMaintenance(SetMaintenance { node: node.0, on, force }));
         if on && self.random.one_in(2) {
@@ -98,7 +98,7 @@ impl World {
         }
         self.after(OPERATOR_RETRY, Event::EndMaintenance);
         let state = self.control.state.clone();
-        let mut nodes = state.map().nodes.keys().filter(|node| state.is_in_maintenance(**node));
+        let mut nodes = state.map().nodes.keys().filter(|node| state.nodes().is_in_maintenance(**node));
         if let Some(&node) = nodes.next() {
             let proposer = self.random_host();
             self.propose(

@@ -102,3 +102,35 @@ fn an_overlay_without_its_backing_file_is_reported() {
     b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
     assert!(ok(b, "mirror test all").contains("qemu-img rebase"));
 }
+
+/// Regression: a template of 16 MiB and six clones of it arrived as 112 MiB.
+#[test]
+fn clones_under_a_prefix_share_their_data_at_the_standby() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    ok(a, "volume create --name vm-gold --size 16MiB");
+    let mut contents = vec![a.fill(0, "vm-gold", 16 * MIB, 1).unwrap(); 7];
+    assert!(ok(a, "snapshot create --prefix vm- --name first").contains("vm-gold@first"));
+    let mut add_clone = |index: usize| {
+        ok(a, &format!("volume clone vm-gold@first vm-{index}"));
+        contents[index][..PAGE]
+            .copy_from_slice(&a.fill(0, &format!("vm-{index}"), PAGE, 9 + index as u64).unwrap());
+    };
+    (0..6).for_each(&mut add_clone);
+    ok(a, "mirror create all --prefix vm- --to site-b --every 1h");
+    sites.sync(0, "all").unwrap();
+    // The later clone lacks these writes to its template.
+    a.fill(0, "vm-gold", MIB, 2).unwrap();
+    add_clone(6);
+    in_the_end(a, "volume delete vm-5 --yes");
+    ok(b, "mirror set all --keep-daily 7");
+    ok(b, "mirror promote all");
+    assert!(sites.cable_bytes() < 24 * MIB as u64, "{} bytes were sent", sites.cable_bytes());
+    let used = b.status().unwrap().nodes[0].stores[0].used_bytes;
+    assert!(used < 32 * MIB as u64, "{used} bytes are used");
+    for (index, content) in contents.iter().enumerate() {
+        assert_has(b, &if index == 5 { "left.vm-5".to_owned() } else { format!("vm-{index}") }, content);
+    }
+    let status = b.cli_json(&["mirror", "status", "all"]).unwrap();
+    assert_eq!((&status["prefixes"][0], &status["keep_daily"]), (&"vm-".into(), &7.into()));
+}

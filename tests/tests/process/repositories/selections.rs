@@ -115,6 +115,14 @@ fn a_tenant_that_renames_deletes_or_uses_up_its_names_stops_no_backup() {
     once_closed(&cluster, "volume rename red-a red-z");
     cluster.run("quota set red- --names 1").unwrap();
     assert_eq!(saved_by("nightly"), "blue-a red-c red-z");
+    // A backup's dry run asks the same question. It takes no snapshot.
+    let check = |name: &str| {
+        let request =
+            xsan_protocol::proto::CheckSnapshotsRequest { names: vec![name.into()], ..Default::default() };
+        xsan_tests::guests::pool::call(&cluster, async |mut client| client.check_snapshots(request).await)
+            .is_ok()
+    };
+    assert_eq!(["red-c@own", "blue-a@own", "blue-a@own"].map(check), [false, true, true]);
     let wait_event = |text: &str| {
         let has_event = || {
             let events = cluster.run("events")?;

@@ -104,9 +104,9 @@ fn plan(given: CreateOptions) -> Result<BackupPlan, Failure> {
     let plan = BackupPlan {
         name: given.name,
         volumes: given.sources.volumes,
-        pools: given.sources.pool,
-        prefixes: given.sources.prefix,
-        all: given.sources.all,
+        pools: given.sources.patterns.pool,
+        prefixes: given.sources.patterns.prefix,
+        all: given.sources.patterns.all,
         keep_daily: calendar.days,
         keep_weekly: calendar.weeks,
         keep_monthly: calendar.months,

@@ -18,8 +18,14 @@ fn member_names(view: &MirrorView) -> String {
     };
     let pools = view.pools.iter().map(|pool| format!("pool {pool}"));
     let guests = view.guests.iter().map(|guest| format!("guest {guest}"));
-    let all = Vec::from_iter(guests.chain(pools).chain(view.members.iter().map(name)));
-    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+    let prefixes = view.prefixes.iter().map(|prefix| format!("prefix {prefix}"));
+    let patterns = pools.chain(prefixes).chain(view.all.then(|| "everything".to_owned()));
+    let all = Vec::from_iter(guests.chain(patterns).chain(view.members.iter().map(name)));
+    match view.exceptions {
+        _ if all.is_empty() => "none".to_owned(),
+        [] => all.join(", "),
+        exceptions => format!("{}; but not {}", all.join(", "), exceptions.join(", ")),
+    }
 }
 
 fn pace(view: &MirrorView) -> String {
@@ -29,7 +35,15 @@ fn pace(view: &MirrorView) -> String {
 
 fn keeps(view: &MirrorView) -> String {
     let spread = format!(", and as many over the last {}", interval(view.keep_for_ms));
-    format!("the newest {}{}", count(view.keep, "point"), if view.keep_for_ms == 0 { "" } else { &spread })
+    let periods = [(view.keep_daily, "day"), (view.keep_weekly, "week"), (view.keep_monthly, "month")];
+    let periods = periods.into_iter().filter(|(number, _)| *number > 0);
+    let periods =
+        String::from_iter(periods.map(|(number, period)| format!("; one each of {}", count(number, period))));
+    format!(
+        "the newest {}{}{periods}",
+        count(view.keep, "point"),
+        if view.keep_for_ms == 0 { "" } else { &spread }
+    )
 }
 
 pub fn created(view: &MirrorView) -> String {

@@ -7,7 +7,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::grpc::Boxed;
 
 use super::{CreateOptions, Plan, Run, Saved, entry};
-use crate::backup::calendar::Calendar;
+use crate::backup::Calendar;
 use crate::backup::identity::{Identity, new_point_id};
 use crate::backup::point::{Catalog, Maker, sealed_throughout};
 use crate::backup::repository::Repository;

@@ -11,7 +11,6 @@ use std::num::NonZero;
 use xsan_protocol::error::Code;
 
 use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry};
-use crate::backup::calendar::Calendar;
 use crate::backup::identity::SnapshotName;
 use crate::backup::point::{Catalog, Maker, Point, delete_versions, exists};
 use crate::backup::prune::{Rule, Surplus, is_still_surplus, surplus};
@@ -130,11 +129,7 @@ impl Run<'_> {
         let rules = plans.map(|plan| Rule {
             maker: Maker {
                 keep: NonZero::new(plan.keep),
-                calendar: Calendar {
-                    days: plan.keep_daily,
-                    weeks: plan.keep_weekly,
-                    months: plan.keep_monthly,
-                },
+                calendar: plan.calendar(),
                 schedule: Some(plan.name),
             },
             volumes: plan.volumes,

@@ -322,13 +322,16 @@ fn a_light_scrub_does_not_clear_what_a_deep_one_found() {
     let group = state.groups().next().expect("a group").1.id;
     let lost = proto::ScrubFindings { damaged_pages: 1, lost_pages: 1, ..Default::default() };
     let mut scrub = |deep, findings| {
-        let number = state.scrubs(group).order_number(deep);
+        let number = state.histories().scrubs(group).order_number(deep);
         let ends = [ScrubEnd { group, deep, number, findings }];
         state.apply(&Command::EndScrubs(EndScrubs {
             unix_ms: number + 1,
             scrubs: ends.iter().map(Into::into).collect(),
         }));
-        (found(&state, answers(3, &[])), state.scrubs(group).last().expect("the group was scrubbed").deep)
+        (
+            found(&state, answers(3, &[])),
+            state.histories().scrubs(group).last().expect("the group was scrubbed").deep,
+        )
     };
     let object = format!("group {group}");
     let errors = pairs(&[("SCRUB_ERRORS", &object)]);

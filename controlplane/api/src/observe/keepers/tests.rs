@@ -109,8 +109,12 @@ fn the_report_of_the_primary_decides_the_state_of_a_volume() {
 fn scrubbed(findings: proto::ScrubFindings) -> ClusterState {
     let mut state = coded(3, 2, 1);
     for findings in [findings, proto::ScrubFindings { is_partial: true, ..Default::default() }] {
-        let end =
-            |group| ScrubEnd { group, deep: true, number: state.scrubs(group).order_number(true), findings };
+        let end = |group| ScrubEnd {
+            group,
+            deep: true,
+            number: state.histories().scrubs(group).order_number(true),
+            findings,
+        };
         let scrubs = state.groups().map(|(_, group)| (&end(group.id)).into()).collect();
         state.apply(&Command::EndScrubs(EndScrubs { unix_ms: NOW_UNIX_MS + 1, scrubs }));
     }

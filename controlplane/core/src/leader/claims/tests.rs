@@ -154,7 +154,7 @@ fn a_volume_stays_reserved_after_a_takeover() {
     assert_eq!((rig.attached(), rig.state.claims().len()), (vec![], 0), "the earlier owner is refused");
     rig.open(2, "db");
     assert_eq!(rig.attached(), [2]);
-    assert!(!rig.state.is_reserved(VM));
+    assert!(!rig.state.properties().is_reserved(VM));
 }
 
 #[test]

@@ -178,7 +178,7 @@ impl<'a> Layout<'a> {
         let mut domains = BTreeMap::new();
         let mut stores: Vec<Store> = Vec::new();
         let (state, usage) = (input.state, input.usage);
-        let stays = |id: NodeId| state.departure(id) == Departure::Stays && !input.out.contains(&id);
+        let stays = |id: NodeId| state.nodes().departure(id) == Departure::Stays && !input.out.contains(&id);
         for node in state.map().nodes.values().filter(|node| stays(node.id)) {
             let next = domains.len();
             let domain = *domains.entry(Domain::of(node.id, &node.failure_domain)).or_insert(next);
@@ -191,7 +191,7 @@ impl<'a> Layout<'a> {
                     _ if !is_up => Access::Down,
                     _ if view.is_some_and(|view| view.slow) => Access::Closed,
                     None if !is_silent(node.id) => Access::Unreported,
-                    Some(_) if !state.is_in_maintenance(node.id) => Access::Open,
+                    Some(_) if !state.nodes().is_in_maintenance(node.id) => Access::Open,
                     _ => Access::Reluctant,
                 };
                 let known = StoreSpace { capacity_bytes: store.capacity_bytes, used_bytes: 0 };

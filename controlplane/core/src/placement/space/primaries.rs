@@ -28,7 +28,7 @@ struct Lead {
 /// Returns the targets of each group of the layout, which has the groups of the state in their order.
 pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
     let hands_over = |node: NodeId| {
-        input.state.is_in_maintenance(node) || input.nodes.get(&node).is_some_and(|view| view.slow)
+        input.state.nodes().is_in_maintenance(node) || input.nodes.get(&node).is_some_and(|view| view.slow)
     };
     let node = |store: usize| layout.stores[store].replica.node;
     let able = |group: &Group| -> Vec<NodeId> {

@@ -316,7 +316,7 @@ fn a_damaged_member_comes_back_as_learner_when_others_are_whole() {
     cluster.propose(a, ProposedChange::Promote);
     assert!(cluster.step());
     assert!(!cluster.group().member(a).expect("it acts").damaged);
-    assert!(!cluster.state.is_damaged(a, GROUP));
+    assert!(!cluster.state.nodes().is_damaged(a, GROUP));
 }
 
 /// A primary proposed to promote a learner whose data process had restarted since.
@@ -333,7 +333,7 @@ fn a_promotion_holds_only_for_the_incarnation_that_the_primary_knew() {
     assert!(cluster.step());
     assert_eq!(cluster.learners(), [learner]);
     assert!(cluster.group().member(learner).expect("a learner").damaged);
-    assert!(cluster.state.is_damaged(learner, GROUP));
+    assert!(cluster.state.nodes().is_damaged(learner, GROUP));
 }
 
 #[test]

@@ -260,5 +260,5 @@ fn below_its_level_the_state_ignores_the_new_fields() {
     without.apply(&Command::CreatePolicy(PolicyChange { name: "near".into(), ..Default::default() }));
     assert_eq!(with, without);
     add_home_volume(&mut with, "a", 3);
-    assert!(!with.volumes[&volume(&with, "a").id].is_unopened);
+    assert!(!with.volumes.is_unopened(volume(&with, "a").id));
 }

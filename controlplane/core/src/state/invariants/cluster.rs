@@ -11,6 +11,7 @@ use crate::state::{ClusterState, lineage_of};
 
 pub(super) fn check(state: &ClusterState) -> Checked {
     check_head(state)?;
+    state.nodes.check(&state.map)?;
     state.map.nodes.values().try_for_each(|node| check_node(state, node))?;
     state.map.pools.values().try_for_each(|pool| check_pool(state, pool))?;
     state.groups().try_for_each(|(pool, group)| check_group(state, pool, group))
@@ -25,7 +26,6 @@ fn check_head(state: &ClusterState) -> Checked {
     let fill_limit_percent = if has_limit { state.settings.fill_limit_percent } else { 0 };
     rule("the map has the fill limit of the settings", map.fill_limit_percent == fill_limit_percent)?;
 
-    rule("exactly the nodes of the map have a private part", state.nodes.keys().eq(map.nodes.keys()))?;
     rule("nodes have distinct names", are_distinct(map.nodes.values().map(|node| &node.name)))?;
     let linked = state.distrust.links.iter().flat_map(|link| [&link.from, &link.to]);
     let mut distrusted = linked.chain(&state.distrust.isolated);
@@ -33,20 +33,14 @@ fn check_head(state: &ClusterState) -> Checked {
 
     let groups = map.pools.values().flat_map(Pool::groups);
     rule("the map has exactly the groups of its pools", groups.eq(map.groups.keys().copied()))?;
-    rule("exactly these groups have a time of takeover", state.primary_since.keys().eq(map.groups.keys()))?;
-    let mut recorded = state.scrubs.keys().copied().chain(state.damage.iter().map(|(group, _)| group));
-    rule(
-        "only groups of the map have scrubs or damage",
-        recorded.all(|group| map.groups.contains_key(&group)),
-    )
+    state.histories.check(map)
 }
 
 fn check_node(state: &ClusterState, node: &Node) -> Checked {
-    let rule = rules_of(Key::Node(node.id));
-    rule("its id is below the counter", (NodeId(1)..state.next.node).contains(&node.id))?;
-    rule("the map shows whether it votes", node.voter == state.voters.contains(&node.id))?;
-    let damaged = &state.nodes[&node.id].damaged;
-    rule("its damaged groups exist", damaged.iter().all(|group| state.map.groups.contains_key(group)))
+    rules_of(Key::Node(node.id))(
+        "its id is below the counter",
+        (NodeId(1)..state.next.node).contains(&node.id),
+    )
 }
 
 fn check_pool(state: &ClusterState, pool: &Pool) -> Checked {
@@ -78,7 +72,10 @@ fn check_group(state: &ClusterState, pool: &Pool, group: &Group) -> Checked {
     let mut earlier = group.former.iter().chain(&group.dropped);
     rule("its former and dropped members have acted", earlier.all(|one| !one.learner))?;
     rule("it has dropped members only until it is settled", !group.is_settled() || group.dropped.is_empty())?;
-    rule("it names no future map", state.primary_since(group.id).max(group.lost_in) <= map.version)?;
+    rule(
+        "it names no future map",
+        state.histories.primary_since(group.id).max(group.lost_in) <= map.version,
+    )?;
     rule("it has lost no future lineage", group.emptied_below <= map.lineage_end)?;
 
     let (keepers, width) = (&group.keepers, pool.code.map_or(0, |code| code.width()));

@@ -43,10 +43,7 @@ fn check_head(before: &ClusterState, after: &ClusterState, touched: &Touched) ->
         && new.pools.range(..from.pool).all(|(id, _)| old.pools.contains_key(id))
         && new.volumes.range(..from.volume).all(|(id, _)| old.volumes.contains_key(id));
     rule("ids are never used again", are_new)?;
-    rule(
-        "a recovery is never forgotten",
-        before.fenced_clusters.iter().all(|digest| after.was_cluster(*digest)),
-    )
+    after.nodes.check_change_from(&before.nodes)
 }
 
 fn check_group(after: &ClusterState, old: &Group, new: &Group) -> Checked {
@@ -56,7 +53,8 @@ fn check_group(after: &ClusterState, old: &Group, new: &Group) -> Checked {
     let is_same = old.members.iter().map(role).eq(new.members.iter().map(role))
         && (old.primary, &old.keepers) == (new.primary, &new.keepers);
     rule("other members, keepers or primaries have a new epoch", is_same || new.epoch > old.epoch)?;
-    let is_recorded = old.primary == new.primary || after.primary_since(new.id) == after.map.version;
+    let is_recorded =
+        old.primary == new.primary || after.histories.primary_since(new.id) == after.map.version;
     rule("a new primary has the map of its takeover", is_recorded)?;
     rule(
         "its losses are never forgotten",

@@ -28,7 +28,7 @@ fn state() -> ClusterState {
     state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     sample::open(&mut state, "vm", 1);
     state.apply(&sample::add_bucket("photos", "", ""));
-    state.nodes.values_mut().for_each(|node| node.pool_server = 1);
+    (1..=4).for_each(|node| state.nodes.set_pool_server(NodeId(node), 1, &mut Touched::default()));
     assert_eq!(state.check_invariants(), Ok(()));
     state
 }
@@ -60,7 +60,7 @@ fn damaged_nodes_and_groups_are_found() {
     assert_invalid(&[
         ("the map has the fill limit of the settings", |state| state.settings.fill_limit_percent = 50),
         ("its id is below the counter", |state| state.next.node = NodeId(4)),
-        ("the map shows whether it votes", |state| state.voters.clear()),
+        ("the map shows whether it votes", |state| state.nodes.set_voters([].into())),
         ("the map has exactly the groups of its pools", |state| drop(state.map.groups.remove(&GROUP))),
         ("its replicas and keepers are on nodes of the map", |state| {
             state.map.groups[&GROUP].members[1].node = NodeId(9)
@@ -98,7 +98,7 @@ fn damaged_volumes_and_layers_are_found() {
         ("the map shows that it has a claim", |state| state.claims.add_fence(VM, "", MapVersion(1))),
         ("its data cools exactly in a pool with a code", |state| state.map.volumes[&VM].cold_after_ms = 0),
         ("only moving volumes have earlier values", |state| {
-            state.earlier.extend([(VM, proto::EarlierPolicy::default())])
+            state.volumes.set_earlier(VM, Some(proto::EarlierPolicy::default()));
         }),
     ]);
 }
@@ -139,7 +139,7 @@ fn wrong_steps_are_found() {
             state.holds.load(VM, vec![hold("a", 1), hold("b", 2)])
         }),
         ("a restart loads the same state from the touched records", |state| {
-            state.volumes[&SNAPSHOT].content_id = 5
+            state.volumes.edit(SNAPSHOT).content_id = 5
         }),
     ];
     assert_broken(cases, |before, mut after| {

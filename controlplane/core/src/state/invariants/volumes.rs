@@ -24,23 +24,10 @@ pub(super) fn check(state: &ClusterState) -> Checked {
 }
 
 fn check_head(state: &ClusterState) -> Checked {
-    let (map, rule) = (&state.map, rules_of(Key::Head));
-    rule("exactly the volumes of the map have a private part", state.volumes.keys().eq(map.volumes.keys()))?;
-    let is_moving = |id| {
-        let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));
-        one.is_some_and(|one| one.stage != MoveStage::Done)
-    };
-    rule("only moving volumes have earlier values", state.earlier.keys().all(is_moving))?;
-
-    let freezes = state.freezes.iter();
-    let mut requested = Vec::from_iter(
-        freezes.flat_map(|freeze| freeze.new.snapshots.iter().map(|(id, _)| (*id, freeze.since))),
-    );
-    requested.sort_unstable();
-    let frozen = map.volumes.values().filter_map(|volume| Some((volume.id, volume.frozen?.since)));
-    rule("exactly the volumes of the requests for snapshots are frozen", frozen.eq(requested))?;
+    state.volumes.check(&state.map)?;
+    state.freezes.check(&state.map)?;
     let pools = state.pool_parents().map(|parent| &parent.libvirt_pool);
-    rule("a libvirt pool has only one parent", are_distinct(pools))
+    rules_of(Key::Head)("a libvirt pool has only one parent", are_distinct(pools))
 }
 
 fn check_move(map: &ClusterMap, from: Lineage, one: &Move) -> Checked {
@@ -104,7 +91,7 @@ fn check_place(state: &ClusterState, volume: &Volume) -> Checked {
 /// The attachments of the volume, and the work on it.
 fn check_use(state: &ClusterState, volume: &Volume) -> Checked {
     let (map, rule) = (&state.map, rules_of(Key::Volume(volume.id)));
-    let (nodes, tokens, private) = (&volume.attached_nodes, &volume.tokens, &state.volumes[&volume.id]);
+    let (nodes, tokens, private) = (&volume.attached_nodes, &volume.tokens, state.volumes.get(volume.id));
     let is_registered = nodes.iter().all(|node| state.registered(*node).is_some());
     rule("it is attached to distinct nodes with a data process", is_registered && are_distinct(nodes))?;
     rule("each attachment has a token, or none has", tokens.is_empty() || tokens.len() == nodes.len())?;
@@ -128,7 +115,7 @@ fn check_use(state: &ClusterState, volume: &Volume) -> Checked {
 /// The values that follow from its policy and its pool.
 fn check_values(state: &ClusterState, volume: &Volume) -> Checked {
     let rule = rules_of(Key::Volume(volume.id));
-    let follows = state.volumes[&volume.id].follows_policy;
+    let follows = state.volumes.get(volume.id).follows_policy;
     rule("the policy that it follows exists", !follows || state.policies.get(&volume.policy).is_some())?;
     let is_metadata =
         |related: &Volume| state.catalog.stores.iter().any(|one| one.metadata_volume == related.id.0);

@@ -2,7 +2,7 @@
 
 use xsan_formats::ids::{BlockIndex, Incarnation};
 use xsan_formats::map::DAMAGED_BLOCKS_MAX;
-use xsan_formats::proto::GroupDamage;
+use xsan_formats::proto::{GroupDamage, LostPages};
 
 use super::*;
 use crate::sample::{at_level, close, new_volume, open, state};
@@ -38,7 +38,7 @@ fn lose(state: &mut ClusterState, block: u32) -> GroupId {
     let node = state.map.groups[&group].members[0].node;
     state.apply(&Command::LeaveNode(LeaveNode { node: node.0, departure: Departure::Lost.to_message() }));
     let mut members = state.map.groups.values().map(|other| other.members[0]);
-    let heir = members.find(|member| state.departure(member.node) == Departure::Stays).unwrap();
+    let heir = members.find(|member| state.nodes.departure(member.node) == Departure::Stays).unwrap();
     replace_members(state, group, heir);
     group
 }
@@ -104,7 +104,7 @@ fn the_record_of_damage_is_stored_and_bounded() {
         state.apply(&Command::RecordDamage(RecordDamage {
             groups: vec![GroupDamage { group: group.0, blocks }],
         }));
-        ClusterState::from_image(state.image()).unwrap().damage(group).to_vec()
+        ClusterState::from_image(state.image()).unwrap().histories.damage(group).to_vec()
     };
     assert_eq!(record(vec![pages(7, 9), pages(7, 3)]), [LostPages { last: 9, ..pages(7, 3) }]);
     assert_eq!(record((0..99).map(|block| pages(block, 0)).collect()).len(), DAMAGED_BLOCKS_MAX);

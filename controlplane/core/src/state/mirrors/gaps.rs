@@ -5,10 +5,13 @@
 use std::collections::BTreeSet;
 
 use xsan_formats::ids::VolumeId;
+use xsan_formats::limits::MIRROR_MEMBERS_MAX;
+use xsan_formats::map::Volume;
+use xsan_formats::objects::describe_volume;
 use xsan_formats::proto::{Backing, HoldMode, MemberKind, Mirror, MirrorMember, MirrorRole, StoreKind};
 
 use super::bounded;
-use super::incoming::is_placeholder;
+use super::incoming::{is_placeholder, own_store_name};
 use super::members::present_volumes;
 use crate::state::ClusterState;
 
@@ -25,27 +28,41 @@ impl ClusterState {
         for item in point.content().items.iter().filter(|_| point.is_received) {
             let Some(member) = mirror.member(item.member) else { continue };
             let holder = self.map.volume_named(&item.name).filter(|_| item.kind() == MemberKind::Volume);
-            let foreign = holder.filter(|holder| self.volumes[&holder.id].mirror != mirror.number);
+            let foreign = holder.filter(|holder| self.mirrors.number_of(holder.id) != mirror.number);
             taken.extend(foreign.map(|volume| (format!("volume named {}", volume.name), "rename or delete")));
-            let store = self.store_of_member(member).map(|store| store.id);
+            let store = self.store_of_member(member);
+            if let Some(unnamed) = store.filter(|store| is_placeholder(&store.name, member.id)) {
+                let holder = self.catalog.store_named(unnamed.kind(), &own_store_name(&mirror.peer, item));
+                let foreign = holder.filter(|holder| holder.id != unnamed.id);
+                taken.extend(
+                    foreign
+                        .map(|holder| (format!("{} named {}", holder.kind().noun(), holder.name), "delete")),
+                );
+            }
+            let store = store.map(|store| store.id);
             let holders = item.buckets.iter().filter_map(|bucket| self.catalog.bucket(&bucket.name));
             let foreign = holders.filter(|holder| Some(holder.store) != store);
             taken.extend(foreign.map(|bucket| (format!("bucket named {}", bucket.name), "delete")));
         }
-        let (taken, remedy) = taken.first()?;
+        let ((first, remedy), others) = taken.split_first()?;
+        let names = Vec::from_iter(others.iter().take(5).map(|(name, _)| name.as_str()));
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!("; so it is with {count} more, such as the {}", names.join(", the ")),
+        };
         Some(bounded(&format!(
-            "the standby has another {taken}, so its copy has a different name; {remedy} one of the two"
+            "the standby has another {first}, so its copy has a different name; {remedy} one of the two{more}"
         )))
     }
 
     /// Why a standby must not take over while the primary is well.
     pub fn failover_problem(&self, mirror: &Mirror) -> Option<String> {
-        let damaged = mirror.members.iter().find(|member| !member.damage.is_empty() && !member.has_left);
-        let of_damage = damaged.filter(|_| mirror.role() == MirrorRole::Standby).map(|member| {
-            format!(
-                "{} has lost pages here; delete the damaged points with xsan-cli mirror forget, and run xsan-cli scrub start --deep",
-                self.describe_member(member)
-            )
+        let of_damage = self.damaged_member(mirror).filter(|_| mirror.role() == MirrorRole::Standby).map(|member| {
+            let remedy = match self.keeps_whole() {
+                true => "delete the damaged points with xsan-cli mirror forget, and run xsan-cli scrub start --deep",
+                false => "run xsan-cli cluster upgrade finish, after which the standby repairs itself",
+            };
+            format!("{} has lost pages here; {remedy}", self.describe_member(member))
         });
         self.standby_problem(mirror).or(of_damage)
     }
@@ -97,7 +114,7 @@ impl ClusterState {
         let mut writers = BTreeSet::new();
         for volume in present_volumes(mirror).iter().map(|id| &self.map.volumes[id]) {
             let pool = &volume.libvirt_pool;
-            if !pool.is_empty() && !mirror.pools.contains(pool) {
+            if !pool.is_empty() && !mirror.pools.contains(pool) && !mirror.covers(&format!("{pool}/")) {
                 gaps.push(format!("it has the parent {}, but not the files of --pool {pool}", volume.name));
             }
             for hold in self.holds.valid(volume.id) {
@@ -109,8 +126,7 @@ impl ClusterState {
         }
         // A mirror follows the disks of its own guests, and the new files of its pools.
         let is_followed = |guest: &String, name: &str| {
-            mirror.guests.iter().any(|own| own.name == *guest)
-                || name.split_once('/').is_some_and(|(pool, _)| mirror.pools.iter().any(|own| own == pool))
+            mirror.guests.iter().any(|own| own.name == *guest) || name.contains('/') && mirror.covers(name)
         };
         let is_template = |name: &String| readers.iter().filter(|(_, other)| *other == name).count() > 1;
         let readers = readers.iter().filter(|(guest, name)| {
@@ -119,10 +135,38 @@ impl ClusterState {
         gaps.extend(readers.map(|(guest, name)| {
             format!("guest {guest} only reads {name}, as below an overlay, and writes to no member; add --guest {guest}")
         }));
+        if mirror.members.len() >= MIRROR_MEMBERS_MAX {
+            let is_lacked =
+                |one: &&Volume| self.mirrors.of(one.id).is_none() && !mirror.own_files.contains(&one.id.0);
+            let first = self.covered_outsiders(mirror).find(is_lacked);
+            gaps.extend(first.map(|one| {
+                format!(
+                    "it has {MIRROR_MEMBERS_MAX} members, and no room for {}; split it into several mirrors",
+                    describe_volume(&one.name)
+                )
+            }));
+        }
+        // `--all` selects every store.
+        for bucket in
+            mirror.name_patterns().prefixes.iter().flat_map(|one| self.catalog.buckets_with_prefix(one))
+        {
+            let store = self
+                .catalog
+                .store(bucket.store)
+                .filter(|store| !store.is_mirrored && !mirror.covers(&store.name));
+            gaps.extend(store.filter(|_| bucket.created_unix_ms >= mirror.promoted_unix_ms).map(|store| {
+                format!(
+                    "bucket {} has its prefix, but lies in a store that is no member; add --store {}",
+                    bucket.name, store.name
+                )
+            }));
+        }
         let unnamed =
             mirror.members.iter().filter(|member| is_placeholder(self.member_name(member), member.id));
         gaps.extend(unnamed.map(|member| {
-            format!("{} has not got its name, which was taken; rename it", self.describe_member(member))
+            let remedy =
+                if member.kind() == MemberKind::Volume { "rename it" } else { "it has its name at the peer" };
+            format!("{} has not got its name, which was taken; {remedy}", self.describe_member(member))
         }));
         gaps
     }
@@ -134,7 +178,7 @@ impl ClusterState {
         }
         let files = mirror.own_files.iter().filter_map(|id| self.map.volumes.get(&VolumeId(*id)));
         let is_in_pool = |name: &str| mirror.pools.iter().any(|pool| name.starts_with(&format!("{pool}/")));
-        let files = files.filter(|file| is_in_pool(&file.name) && self.mirror_of(file.id).is_none());
+        let files = files.filter(|file| is_in_pool(&file.name) && self.mirrors.of(file.id).is_none());
         let mut all = Vec::from_iter(files.map(|file| format!("file {}", file.name)));
         for store in self.catalog.stores.iter().filter(|store| store.kind() == StoreKind::Objects) {
             if !store.is_mirrored && self.stand_in(mirror, &store.name).is_some() {

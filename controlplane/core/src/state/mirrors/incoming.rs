@@ -5,6 +5,7 @@
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::{BUCKET_NAME_BYTES, BUCKETS_MAX, GROUPS_PER_POOL, MIRROR_MEMBERS_MAX};
 use xsan_formats::map::{Access, Durability, Volume};
+use xsan_formats::objects::file_system_of;
 use xsan_formats::policy::Policy;
 use xsan_formats::proto::{
     Bucket, CreateBucketRequest, MemberKind, Mirror, MirrorMember, MirrorRole, ObjectStore, PointContent,
@@ -18,7 +19,7 @@ use crate::state::error::StateError;
 use crate::state::policy::DEFAULT;
 use crate::state::stores::NewStore;
 use crate::state::uses::Intent;
-use crate::state::{ClusterState, Touched};
+use crate::state::{ClusterState, Touched, check_name};
 
 /// Cuts `name` so that it stays a valid name of a bucket or store with `ending` behind it.
 pub(super) fn with_ending(name: &str, ending: &str) -> String {
@@ -29,6 +30,11 @@ pub(super) fn with_ending(name: &str, ending: &str) -> String {
 /// The name of a peer's object store at this site. Most clusters have a store `default` of their own.
 pub(super) fn store_name(peer: &str, name: &str) -> String {
     with_ending(&format!("{peer}.{name}"), "")
+}
+
+/// The name that the file system or object store of an item has at this site.
+pub(super) fn own_store_name(peer: &str, item: &PointItem) -> String {
+    if item.kind() == MemberKind::ObjectStore { store_name(peer, &item.name) } else { item.name.clone() }
 }
 
 /// The name of a new member until it gets its own.
@@ -125,7 +131,7 @@ impl ClusterState {
         let is_weaker = store.is_none() && self.map.volumes[&id].durability != Durability::EveryWrite;
         if is_weaker && has_got(&edit.mirror, item, |one| one.is_every_write) {
             self.map.volumes[&id].durability = Durability::EveryWrite;
-            self.volumes.entry(id).or_default().own_durability = true;
+            self.volumes.edit(id).own_durability = true;
             edit.touched.volumes.insert(id);
         }
         Ok(())
@@ -161,7 +167,7 @@ impl ClusterState {
         name: &str,
     ) -> Option<&ObjectStore> {
         let mut serving =
-            self.mirrors().filter(|mirror| self.keeps_whole() && mirror.role() == MirrorRole::Primary);
+            self.mirrors.iter().filter(|mirror| self.keeps_whole() && mirror.role() == MirrorRole::Primary);
         let mirrored = serving.find_map(|mirror| self.stand_in(mirror, name)).filter(|store| {
             new.store.is_empty()
                 && (new.policy.is_empty() || self.object_store_status(store).policy == new.policy)
@@ -213,7 +219,7 @@ impl ClusterState {
         if self
             .map
             .volume_named(&item.name)
-            .is_some_and(|other| self.volumes[&other.id].mirror != edit.mirror.number)
+            .is_some_and(|other| self.mirrors.number_of(other.id) != edit.mirror.number)
             && self.needs_free_names(&edit.mirror)
         {
             return Err(name_taken(&edit.mirror, "volume", &item.name));
@@ -223,10 +229,10 @@ impl ClusterState {
     }
 
     fn add_standby_store(&mut self, edit: &mut Edit, kind: StoreKind, item: &PointItem) -> Result<Vec<u32>> {
-        let name = match kind {
-            StoreKind::Objects => store_name(&edit.mirror.peer, &item.name),
-            StoreKind::Files => item.name.clone(),
-        };
+        let mut name = own_store_name(&edit.mirror.peer, item);
+        if self.catalog.store_named(kind, &name).is_some() && !self.needs_free_names(&edit.mirror) {
+            name = placeholder(item.member);
+        }
         if self.catalog.store_named(kind, &name).is_some() {
             return Err(name_taken(&edit.mirror, kind.noun(), &name));
         }
@@ -249,21 +255,21 @@ impl ClusterState {
         pool: &PoolOfFile,
         item: &PointItem,
     ) -> Result {
-        crate::state::check_name("libvirt pool", name)?;
-        crate::state::check_name("volume", &pool.parent)?;
+        check_name("libvirt pool", name)?;
+        check_name("volume", &pool.parent)?;
         // 0 is no limit.
         let rank = |percent: Option<u32>| percent.unwrap_or(100).wrapping_sub(1);
         if let Some(id) = self.pool_parent(name).map(|parent| parent.id).filter(|_| self.keeps_whole())
-            && rank(self.overcommit_percent(id)) < rank(pool.overcommit_percent)
+            && rank(self.volumes.overcommit_percent(id)) < rank(pool.overcommit_percent)
         {
-            self.volumes.entry(id).or_default().overcommit_percent = pool.overcommit_percent;
+            self.volumes.edit(id).overcommit_percent = pool.overcommit_percent;
             edit.touched.volumes.insert(id);
         }
         let may_grow = |parent: &Volume| {
             parent.size_bytes < pool.size_bytes
                 && parent.frozen.is_none()
-                && self.ends_clean(parent.id)
-                && self.mirror_of(parent.id).is_none()
+                && self.volumes.ends_clean(parent.id)
+                && self.mirrors.of(parent.id).is_none()
         };
         let id = match self.pool_parent(name) {
             Some(parent) if may_grow(parent) => parent.id,
@@ -272,7 +278,7 @@ impl ClusterState {
                 let new = self.new_volume_like(edit, item, self.free_name(&pool.parent))?;
                 let id = self.add_volume(&NewVolume { access: Access::default(), ..new }, edit.touched)?.id;
                 name.clone_into(&mut self.map.volumes[&id].libvirt_pool);
-                let private = self.volumes.entry(id).or_default();
+                let private = self.volumes.edit(id);
                 (private.owner, private.overcommit_percent) = (pool.owner, pool.overcommit_percent);
                 id
             }
@@ -293,6 +299,9 @@ impl ClusterState {
         touched: &mut Touched,
     ) {
         (mirror.pools, mirror.guests) = (content.pools.clone(), content.guests.clone());
+        if content.patterns.is_some() {
+            mirror.patterns.clone_from(&content.patterns);
+        }
         for member in &mut mirror.members {
             let Some(item) = content.items.iter().find(|item| item.member == member.id) else {
                 member.has_left = true;
@@ -300,8 +309,11 @@ impl ClusterState {
             };
             (member.has_left, member.is_deleted) = (false, false);
             let id = VolumeId(member.volumes[0]);
-            if let Some(store) = self.store_of_member(member) {
+            if let Some(store) = self.store_of_member(member).cloned() {
                 self.replace_buckets(store.id, item, touched);
+                if is_placeholder(&store.name, member.id) && self.keeps_whole() {
+                    self.maybe_rename_store(store, own_store_name(&mirror.peer, item), touched);
+                }
                 continue;
             }
             // A peer that had no name for it must not take the right one away here.
@@ -313,10 +325,7 @@ impl ClusterState {
                 self.fence_all(id, touched);
                 self.map.volumes[&id].access = access;
             }
-            if self.file_owner(id) != item.owner {
-                self.volumes.entry(id).or_default().owner = item.owner;
-                touched.volumes.insert(id);
-            }
+            self.volumes.set_owner(id, item.owner, touched);
         }
     }
 
@@ -324,7 +333,7 @@ impl ClusterState {
     fn maybe_rename(&mut self, id: VolumeId, name: &str, number: u32, is_final: bool, touched: &mut Touched) {
         let is_free = |id: VolumeId| {
             let is_idle = |one: &Volume| is_final || self.admit(one, Intent::FollowName).is_ok();
-            self.volumes[&id].mirror == number && self.snapshots_of(id).all(is_idle)
+            self.mirrors.number_of(id) == number && self.snapshots_of(id).all(is_idle)
         };
         let holder = self.map.volume_named(name).map(|other| other.id);
         let is_parent = !self.map.volumes[&id].libvirt_pool.is_empty() && name.contains('/');
@@ -340,6 +349,24 @@ impl ClusterState {
             self.set_name(holder, &aside, touched);
         }
         self.set_name(id, name, touched);
+    }
+
+    /// Gives a store of the standby its name, unless that is taken or a snapshot of it is open.
+    fn maybe_rename_store(&mut self, old: ObjectStore, name: String, touched: &mut Touched) {
+        let is_open =
+            self.catalog.stores.iter().any(|one| one.is_snapshot() && file_system_of(&one.name) == old.name);
+        let is_valid = check_name("store", &name).is_ok() && name.len() <= *BUCKET_NAME_BYTES.end();
+        if is_open || !is_valid || self.catalog.store_named(old.kind(), &name).is_some() {
+            return;
+        }
+        let stores = &mut self.change_catalog(touched).stores;
+        let store = stores.iter_mut().find(|store| store.id == old.id).expect("the member has it");
+        store.name = name;
+        for (id, name) in
+            [(store.metadata_volume, store.metadata_name()), (store.data_volume, store.data_name())]
+        {
+            self.set_name(VolumeId(id), &name, touched);
+        }
     }
 
     /// A failover must not fail for a name. So a bucket whose name is taken meanwhile gets its id behind it.

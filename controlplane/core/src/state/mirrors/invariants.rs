@@ -6,12 +6,12 @@ use xsan_formats::proto::{MemberCopy, Mirror, MirrorMember, MirrorRole};
 use super::members::volumes_of;
 use crate::state::ClusterState;
 use crate::state::image::Key;
-use crate::state::invariants::{Checked, are_distinct, rules_of};
+use crate::state::invariants::{Checked, rules_of};
 
 impl ClusterState {
     /// Checks that everything that a mirror names exists.
     pub(in crate::state) fn check_mirror_references(&self) -> Checked {
-        for mirror in self.mirrors() {
+        for mirror in self.mirrors.iter() {
             let rule = rules_of(Key::Mirror(mirror.number));
             let exists = |member: &MirrorMember| {
                 member.volumes.len() == member.kind().volume_count()
@@ -31,20 +31,8 @@ impl ClusterState {
 
     pub(in crate::state) fn check_mirrors(&self) -> Checked {
         self.check_mirror_references()?;
-        let rule = rules_of(Key::Head);
-        rule("mirrors have distinct names", are_distinct(self.mirrors().map(|mirror| &mirror.name)))?;
-        let mut listed = Vec::new();
-        for mirror in self.mirrors() {
-            self.check_mirror(mirror)?;
-            let snapshots =
-                mirror.points.iter().flat_map(|point| &point.copies).flat_map(|copy| &copy.snapshots);
-            let volumes = mirror.members.iter().flat_map(|member| &member.volumes);
-            listed.extend(volumes.chain(snapshots).map(|id| (*id, mirror.number)));
-        }
-        listed.sort_unstable();
-        let marked =
-            self.volumes.iter().filter(|(_, own)| own.mirror != 0).map(|(id, own)| (id.0, own.mirror));
-        rule("exactly the members and the snapshots of points are marked", marked.eq(listed))
+        self.mirrors.iter().try_for_each(|mirror| self.check_mirror(mirror))?;
+        self.mirrors.check()
     }
 
     fn check_mirror(&self, mirror: &Mirror) -> Checked {
@@ -56,10 +44,9 @@ impl ClusterState {
         )?;
         rule("only a standby has a transfer", mirror.transfer.is_none() || role == MirrorRole::Standby)?;
         rule("it sends only in its own terms", !role.sends() || mirror.owns_term(mirror.term))?;
-        let is_frozen = |request| self.freezes.iter().any(|freeze| freeze.new.request == request);
         rule(
             "its new point has a request for snapshots",
-            mirror.taking.iter().all(|point| is_frozen(point.request)),
+            mirror.taking.iter().all(|point| self.freezes.has(point.request)),
         )?;
         for member in &mirror.members {
             rule(

@@ -3,8 +3,6 @@
 //! A member that leaves the primary stays until no unsent point has it. One that leaves the standby's newest point
 //! stays until an operator there takes it out.
 
-use std::collections::BTreeSet;
-
 use xsan_formats::checksum::crc64;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::{
@@ -48,7 +46,7 @@ impl ClusterState {
 
     /// Marks a volume or snapshot as part of the mirror with this number. 0 ends that.
     pub(super) fn mark_mirrored(&mut self, id: VolumeId, number: u32, touched: &mut Touched) {
-        self.volumes.entry(id).or_default().mirror = number;
+        self.mirrors.mark(id, number);
         touched.volumes.insert(id);
         if let Some(index) = self.catalog.stores.iter().position(|store| store.data_volume == id.0) {
             self.change_catalog(touched).stores[index].is_mirrored = number != 0;
@@ -91,7 +89,7 @@ impl ClusterState {
         for pool in selection.pools {
             self.pool_parent(&pool).ok_or_else(|| StateError::PoolNotFound { pool: pool.clone() })?;
             if let Some(other) =
-                self.mirrors().find(|other| other.id != edit.mirror.id && other.pools.contains(&pool))
+                self.mirrors.iter().find(|other| other.id != edit.mirror.id && other.pools.contains(&pool))
             {
                 return Err(StateError::Mirrored {
                     object: format!("libvirt pool {pool}"),
@@ -103,7 +101,10 @@ impl ClusterState {
                 edit.mirror.pools.push(pool);
             }
         }
-        self.add_new_files(edit)?;
+        if let Some(patterns) = selection.patterns.filter(|_| self.keeps_whole()) {
+            self.add_patterns(&mut edit.mirror, patterns)?;
+        }
+        self.add_covered(edit)?;
         let mirror = &mut edit.mirror;
         for guest in &add.guests {
             match mirror.guests.iter_mut().find(|old| old.name == guest.name) {
@@ -127,19 +128,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Adds the files of the mirror's pools that it lacks. An import must have ended first.
-    pub(super) fn add_new_files(&mut self, edit: &mut Edit) -> Result {
-        let own = edit.mirror.own_files.iter().copied().map(VolumeId);
-        let known = BTreeSet::from_iter(present_volumes(&edit.mirror).into_iter().chain(own));
-        let files = edit.mirror.pools.iter().flat_map(|pool| self.pool_files(pool)).map(|file| file.id);
-        for id in Vec::from_iter(files.filter(|id| !known.contains(id) && self.tasks.writing(*id).is_none()))
-        {
-            self.add_member(edit, MemberKind::Volume, vec![id.0])?;
-        }
-        Ok(())
-    }
-
-    fn add_member(&mut self, edit: &mut Edit, kind: MemberKind, volumes: Vec<u32>) -> Result {
+    pub(super) fn add_member(&mut self, edit: &mut Edit, kind: MemberKind, volumes: Vec<u32>) -> Result {
         let (mirror, first) = (&mut edit.mirror, VolumeId(volumes[0]));
         if let Some(member) = mirror.members.iter_mut().find(|member| member.volumes == volumes) {
             member.has_left &= member.is_deleted;
@@ -150,7 +139,7 @@ impl ClusterState {
         let id = crc64([edit.command.request, first.0.into()].map(u64::to_le_bytes).as_flattened());
         let mut member = MirrorMember { id, kind: kind.into(), volumes, ..MirrorMember::default() };
         self.admit(&self.map.volumes[&first], Intent::Mirror)?;
-        mirror.own_files.retain(|own| *own != first.0);
+        mirror.own_files.retain(|own| !member.volumes.contains(own));
         member.accepted_losses = self.losses_of(&member);
         volumes_of(&member).for_each(|volume| self.mark_mirrored(volume, mirror.number, edit.touched));
         mirror.members.push(member);
@@ -158,7 +147,7 @@ impl ClusterState {
     }
 
     pub(super) fn losses_of(&self, member: &MirrorMember) -> u32 {
-        volumes_of(member).map(|volume| self.accepted_losses(volume)).fold(0, u32::wrapping_add)
+        volumes_of(member).map(|volume| self.volumes.accepted_losses(volume)).fold(0, u32::wrapping_add)
     }
 
     /// Lets points be taken of members whose losses an operator has accepted.
@@ -173,6 +162,9 @@ impl ClusterState {
             check_role(mirror, MirrorRole::Primary)?;
         }
         mirror.pools.retain(|pool| !selection.pools.contains(pool));
+        if let Some(patterns) = selection.patterns.as_ref().filter(|_| self.keeps_whole()) {
+            self.remove_patterns(mirror, patterns)?;
+        }
         mirror.guests.retain(|guest| !selection.guests.contains(&guest.name));
         let files = selection.pools.iter().flat_map(|pool| self.pool_files(pool)).map(|file| vec![file.id.0]);
         for volumes in
@@ -194,15 +186,18 @@ impl ClusterState {
                 self.release_member(mirror, id, edit.touched);
             } else {
                 check_role(mirror, MirrorRole::Primary)?;
+                if mirror.name_patterns().cover(name) && !member.has_left {
+                    mirror.own_files.extend(volumes.last());
+                }
                 mirror.members[index].has_left = true;
             }
         }
         Ok(())
     }
 
-    /// Deletes a file of a pool for its users. Its data stays under another name until its last point is sent.
+    /// Deletes a member that a pool or a pattern selects, for its users. Its data stays under another name until its last point is sent.
     pub(in crate::state) fn delete_mirrored_file(&mut self, id: VolumeId, touched: &mut Touched) -> Result {
-        let mut mirror = self.mirror_of(id).expect("the caller has found it").clone();
+        let mut mirror = self.mirrors.of(id).expect("the caller has found it").clone();
         check_idle(&mirror)?;
         self.snapshots_of(id).try_for_each(|point| self.admit(point, Intent::DeleteFileOfPoint))?;
         let member = mirror.members.iter_mut().find(|member| member.volumes == [id.0]).expect("it is marked");
@@ -215,17 +210,20 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Renames the files that a standby keeps although the primary has deleted them. They would fill their pools.
+    /// Renames the selected volumes that a standby keeps although the primary has deleted them.
+    /// They would fill their pools, and hold names that users have given up.
     pub(super) fn move_leftovers_out(&mut self, edit: &mut Edit) {
         if !self.keeps_whole() || edit.mirror.role() != MirrorRole::Standby {
             return;
         }
         for id in edit.mirror.members.iter().filter(|member| member.has_left).flat_map(volumes_of) {
             let name = &self.map.volumes[&id].name;
-            if name.contains('/') {
+            let is_file = name.contains('/');
+            if is_file || edit.mirror.name_patterns().cover(name) && !is_internal(name) {
                 let plain = |c: char| if c.is_ascii_alphanumeric() || "_-".contains(c) { c } else { '.' };
                 let start = String::from_iter(name.chars().map(plain).take(NAME_BYTES_MAX - 16));
-                self.set_name(id, &self.free_name(&format!("{start}.left")), edit.touched);
+                let wanted = if is_file { format!("{start}.left") } else { format!("left.{start}") };
+                self.set_name(id, &self.free_name(&wanted), edit.touched);
             }
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! A standby keeps its newest `keep` points. It also *pins* one in every `keep_for / keep`, by its own clock.
 //! A pinned point stays until the next pinned one is `keep_for` old. So a flood of points displaces none of these.
+//! Its calendar keeps received points by the times of their arrival.
 
 use prost::Message;
 use xsan_formats::ids::VolumeId;
@@ -85,7 +86,7 @@ impl ClusterState {
     /// Whether a point still has the content that it was taken with, as far as this site knows.
     pub fn is_intact(&self, point: &MirrorPoint) -> bool {
         let is_same = |(snapshot, content_id): (VolumeId, &u64)| {
-            self.content_id(snapshot) == *content_id && !self.map.volumes[&snapshot].has_lost_blocks
+            self.volumes.content_id(snapshot) == *content_id && !self.map.volumes[&snapshot].has_lost_blocks
         };
         !point.is_damaged
             && point.copies.iter().all(|copy| snapshots(copy).zip(&copy.content_ids).all(is_same))
@@ -117,8 +118,11 @@ impl ClusterState {
             let [common, received] = ids.map(|point| point.map_or(0, MirrorPoint::id));
             [common, received, mirror.promoted_from]
         });
-        let expired =
-            mirror.points.iter().enumerate().filter(|(index, _)| is_expired(mirror, *index, unix_ms, bases));
+        let received = self.usable_points(mirror).filter(|point| point.is_received);
+        let kept = mirror.settings().calendar().kept(received.map(|point| point.arrived_unix_ms));
+        let expired = mirror.points.iter().enumerate().filter(|(index, point)| {
+            is_expired(mirror, *index, unix_ms, bases) && !kept.contains(&point.arrived_unix_ms)
+        });
         let mut unused = expired.filter(|(_, point)| !point.copies.iter().any(|copy| self.is_used(copy)));
         unused.next().map(|(_, point)| point.id())
     }
@@ -212,7 +216,7 @@ impl ClusterState {
         if mirror.taking.is_some() || !mirror.role().sends() || (mirror.term, sequence) <= mirror.order() {
             return Ok(());
         } else if mirror.role() == MirrorRole::Primary {
-            self.add_new_files(edit)?;
+            self.add_covered(edit)?;
         }
         self.check_may_send(&edit.mirror).and_then(|()| self.check_size(edit))?;
         let is_last = edit.mirror.role() == MirrorRole::Demoted;
@@ -235,6 +239,7 @@ impl ClusterState {
             created_unix_ms: unix_ms,
             items: members.map(|member| self.item_of(member)).collect(),
             pools: mirror.pools.clone(),
+            patterns: self.keeps_whole().then(|| mirror.patterns.clone().unwrap_or_default()),
             guests: mirror.guests.iter().map(|guest| MirrorGuest { node: 0, ..guest.clone() }).collect(),
             ..PointContent::default()
         }
@@ -255,10 +260,10 @@ impl ClusterState {
             pool: parent.map(|parent| PoolOfFile {
                 parent: parent.name.clone(),
                 size_bytes: parent.size_bytes,
-                overcommit_percent: self.overcommit_percent(parent.id),
-                owner: self.file_owner(parent.id),
+                overcommit_percent: self.volumes.overcommit_percent(parent.id),
+                owner: self.volumes.file_owner(parent.id),
             }),
-            owner: self.file_owner(volume.id),
+            owner: self.volumes.file_owner(volume.id),
             ..PointItem::default()
         };
         let Some(store) = self.store_of_member(member) else { return item };
@@ -303,7 +308,7 @@ impl ClusterState {
     /// Called at the end of each request for snapshots. The same commit makes those of a point visible as that point.
     pub(in crate::state) fn on_point_taken(&mut self, request: u64, is_taken: bool, touched: &mut Touched) {
         let is_its = |mirror: &&Mirror| mirror.taking.as_ref().is_some_and(|point| point.request == request);
-        let Some(mut mirror) = self.mirrors().find(is_its).cloned() else { return };
+        let Some(mut mirror) = self.mirrors.iter().find(is_its).cloned() else { return };
         let mut point = mirror.taking.take().expect("it was found by that");
         if is_taken {
             let content = point.content.get_or_insert_default();
@@ -343,7 +348,7 @@ impl ClusterState {
             let snapshot = self.map.volume_named(&full).expect("the request has taken it").id;
             self.mark_mirrored(snapshot, number, touched);
             copy.snapshots.push(snapshot.0);
-            copy.content_ids.push(self.content_id(snapshot));
+            copy.content_ids.push(self.volumes.content_id(snapshot));
         }
         copy
     }

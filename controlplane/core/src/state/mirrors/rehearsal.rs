@@ -79,7 +79,7 @@ impl ClusterState {
         }
         self.check_volume_name(&name)?;
         let id = self.flat_clone(edit, copy.snapshots[0], name)?;
-        self.volumes.entry(id).or_default().owner = item.owner;
+        self.volumes.edit(id).owner = item.owner;
         Ok(id)
     }
 

@@ -24,12 +24,19 @@ type Finding = (u64, bool);
 impl ClusterState {
     /// Whether the mirror of a volume replaces its lost pages.
     pub fn is_repaired_by_peer(&self, id: VolumeId) -> bool {
-        self.keeps_whole() && self.mirror_of(id).is_some_and(|mirror| mirror.role() == MirrorRole::Standby)
+        self.keeps_whole() && self.mirrors.of(id).is_some_and(|mirror| mirror.role() == MirrorRole::Standby)
+    }
+
+    /// A member with a record of lost pages, at any feature level.
+    pub(super) fn damaged_member<'a>(&self, mirror: &'a Mirror) -> Option<&'a MirrorMember> {
+        let damage = self.damage_by_lineage(self);
+        mirror.members.iter().find(|member| !member.has_left && !self.damage_of(member, &damage).is_empty())
     }
 
     /// Step 1. It also runs when a site with lost pages becomes the standby.
     pub(in crate::state) fn distrust_damaged_points(&mut self, before: &Self, touched: &mut Touched) {
-        let has_news = !before.keeps_whole() || !touched.groups.is_empty() && self.damage != before.damage;
+        let has_news = !before.keeps_whole()
+            || !touched.groups.is_empty() && self.histories.damaged().ne(before.histories.damaged());
         if !self.keeps_whole() || !has_news && touched.mirrors.is_empty() {
             return;
         }
@@ -37,7 +44,7 @@ impl ClusterState {
             mirror.role() == MirrorRole::Standby && (has_news || touched.mirrors.contains(&mirror.number))
         };
         let (damage, mut changed) = (self.damage_by_lineage(before), Vec::new());
-        for mirror in self.mirrors().filter(is_meant) {
+        for mirror in self.mirrors.iter().filter(is_meant) {
             let found = Vec::from_iter(mirror.members.iter().map(|member| self.damage_of(member, &damage)));
             if mirror
                 .members
@@ -65,7 +72,7 @@ impl ClusterState {
     fn damage_by_lineage(&self, before: &Self) -> BTreeMap<Lineage, Vec<Finding>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (group, pages) in
-            self.damage.iter().flat_map(|(group, list)| list.iter().map(move |one| (group, one)))
+            self.histories.damaged().flat_map(|(group, list)| list.iter().map(move |one| (group, one)))
         {
             let contains = |old: &LostPages| {
                 (old.lineage, old.block) == (pages.lineage, pages.block)
@@ -76,7 +83,9 @@ impl ClusterState {
             // During a move, a volume has blocks of both lineages.
             let lineage = Lineage(pages.lineage);
             for own in self.map.moves.to(lineage).map(|(from, _)| from).into_iter().chain([lineage]) {
-                all.entry(own).or_default().push((digest, !before.damage(group).iter().any(contains)));
+                all.entry(own)
+                    .or_default()
+                    .push((digest, !before.histories.damage(group).iter().any(contains)));
             }
         }
         all
@@ -87,7 +96,7 @@ impl ClusterState {
         for volume in volumes_of(member).map(|id| &self.map.volumes[&id]) {
             found.extend(damage.get(&volume.lineage).into_iter().flatten());
             // Any block of a group with a full list may be damaged.
-            let full = self.damage.iter().filter(|(_, list)| list.len() >= DAMAGED_BLOCKS_MAX);
+            let full = self.histories.damaged().filter(|(_, list)| list.len() >= DAMAGED_BLOCKS_MAX);
             let own = full.filter(|(group, _)| group.pool() == volume.pool);
             found.extend(own.map(|(group, _)| (u64::from(group.0), false)));
         }

@@ -53,7 +53,7 @@ impl ClusterState {
                 self.outdate_clients(id, touched);
                 self.holds.lose(id, |_| true, touched);
                 self.locks.clear(id);
-                self.volumes.entry(id).or_default().is_reserved = false;
+                self.volumes.edit(id).is_reserved = false;
                 self.fence_all(id, touched);
             }
             self.set_standby(member, true, touched);
@@ -76,7 +76,7 @@ impl ClusterState {
             }
             MirrorRole::Primary => {
                 self.check_no_guests(&edit.mirror)?;
-                self.add_new_files(edit)?;
+                self.add_covered(edit)?;
                 self.check_may_send(&edit.mirror).and_then(|()| self.check_size(edit))?;
                 self.stop_clients(edit);
                 edit.mirror.set_role(MirrorRole::Demoted);
@@ -175,9 +175,7 @@ impl ClusterState {
                 self.release_keeping(mirror, id, |_| true, edit.touched);
             }
             if self.keeps_whole() {
-                let files = mirror.pools.iter().flat_map(|pool| self.pool_files(pool));
-                let own = files.filter(|file| self.volumes[&file.id].mirror != mirror.number);
-                mirror.own_files = own.map(|file| file.id.0).collect();
+                mirror.own_files = self.covered_outsiders(mirror).map(|volume| volume.id.0).collect();
                 mirror.promoted_unix_ms = edit.command.unix_ms;
             }
             self.accept_losses_of(mirror);

@@ -16,6 +16,8 @@ use xsan_formats::proto::{
 };
 use xsan_formats::units::SECTOR_SIZE;
 
+use super::clones::have_valid_origins;
+use super::patterns::check_patterns;
 use super::points::POINT_PREFIX;
 use super::{Edit, Result, bounded, check_settings};
 use crate::state::command::CommandError;
@@ -60,6 +62,8 @@ fn is_valid_offer(offer: &PointContent, summary: &MirrorSummary) -> bool {
         && offer.items.len() <= MIRROR_MEMBERS_MAX
         && offer.items.iter().all(is_valid_item)
         && are_distinct(offer.items.iter().map(|item| item.member))
+        && have_valid_origins(&offer.items)
+        && offer.patterns.as_ref().is_none_or(|patterns| check_patterns(&summary.name, patterns).is_ok())
         && offer.guests.len() <= MIRROR_GUESTS_MAX
         && offer.pools.iter().all(|pool| check_name("libvirt pool", pool).is_ok())
 }
@@ -80,6 +84,18 @@ pub fn check_summary(summary: &MirrorSummary) -> std::result::Result<(), StateEr
     if is_valid { Ok(()) } else { Err(CommandError::Field { field: "summary" }.into()) }
 }
 
+/// Drops the fields that 0.4.0 does not know. Until the upgrade is finished, all nodes must record the same.
+fn as_released(mut summary: MirrorSummary) -> MirrorSummary {
+    if let Some(settings) = &mut summary.settings {
+        (settings.keep_daily, settings.keep_weekly, settings.keep_monthly) = (0, 0, 0);
+    }
+    if let Some(offer) = &mut summary.offer {
+        offer.patterns = None;
+        offer.items.iter_mut().for_each(|item| item.origin = 0);
+    }
+    summary
+}
+
 fn checked(heard: &Hear) -> Result<&MirrorSummary> {
     let summary = heard.summary.as_ref().ok_or(CommandError::Field { field: "summary" })?;
     check_summary(summary).map(|()| summary)
@@ -94,6 +110,7 @@ impl ClusterState {
         let offer = self.usable_points(mirror).next_back().filter(is_lacked).map(|point| {
             let mut content = point.content().clone();
             content.items.retain(|item| point.copy_of(item.member).is_some());
+            self.name_origins(point, &mut content.items);
             content
         });
         let is_offered =
@@ -132,7 +149,8 @@ impl ClusterState {
             return Ok(None);
         }
         let names = [seen.name.clone(), format!("{}.{}", heard.peer, seen.name)];
-        let name = names.into_iter().find(|name| self.mirror(name).is_err() && name.len() <= NAME_BYTES_MAX);
+        let name =
+            names.into_iter().find(|name| self.mirrors.named(name).is_err() && name.len() <= NAME_BYTES_MAX);
         let mut mirror =
             self.new_mirror(command, &name.unwrap_or_else(|| format!("{:016x}", seen.id)), &heard.peer)?;
         // Later, only this site decides when it reports the mirror as late.
@@ -148,7 +166,8 @@ impl ClusterState {
         } else if seen.term > edit.mirror.term {
             self.on_higher_term(edit, seen);
         }
-        (edit.mirror.seen, edit.mirror.link_problem) = (Some(seen.clone()), String::new());
+        let known = if self.keeps_whole() { seen.clone() } else { as_released(seen.clone()) };
+        (edit.mirror.seen, edit.mirror.link_problem) = (Some(known), String::new());
         let mirror = &mut edit.mirror;
         if seen.term < mirror.term {
             return Ok(());

@@ -1,5 +1,7 @@
 //! Single rules of mirrors. `tools/sim mirrors` tries the failovers under faults.
 
+mod selections;
+
 use xsan_formats::error::Code;
 use xsan_formats::proto::mirror_command::{Add, ForcePromotion, Hear};
 use xsan_formats::proto::{MirrorSelection, MirrorSummary, TransferPlace, TransferReport};
@@ -44,7 +46,7 @@ impl Pair {
     }
 
     fn mirror(&self, site: usize) -> &Mirror {
-        self.sites[site].mirror_with(ID).expect("the site has it")
+        self.sites[site].mirrors.with_id(ID).expect("the site has it")
     }
 
     fn apply(&mut self, site: usize, command: &Command) -> Option<Code> {
@@ -57,7 +59,7 @@ impl Pair {
     fn step(&mut self, site: usize, step: Step) -> Option<Code> {
         self.unix_ms += 1;
         let (term, unix_ms) =
-            (self.sites[site].mirror_with(ID).map_or(0, |mirror| mirror.term), self.unix_ms);
+            (self.sites[site].mirrors.with_id(ID).map_or(0, |mirror| mirror.term), self.unix_ms);
         let command = MirrorCommand {
             id: ID,
             term,
@@ -76,7 +78,7 @@ impl Pair {
     /// Lets both sites and their workers take their due steps.
     fn settle(&mut self) {
         for site in [1, 0].repeat(10) {
-            if let Some(theirs) = self.sites[1 - site].mirror_with(ID) {
+            if let Some(theirs) = self.sites[1 - site].mirrors.with_id(ID) {
                 self.hear(site, self.sites[1 - site].summary(theirs));
             }
             if let Some(step) = self.sites[site].due_step(self.mirror(site), self.unix_ms, &[1]) {

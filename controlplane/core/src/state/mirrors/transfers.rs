@@ -14,6 +14,7 @@ use xsan_formats::proto::{
     ReadPointRequest, TransferOrder, TransferReport, Verification, Worker, transfer_order,
 };
 
+use super::clones::end_of_order;
 use super::members::volumes_of;
 use super::{Edit, Result, bounded, busy, check_idle, check_role, refused};
 use crate::state::error::StateError;
@@ -149,6 +150,8 @@ impl ClusterState {
         if is_complete {
             self.fence_worker(edit);
             self.maybe_end_verification(edit);
+        } else if self.maybe_fork(edit)? {
+            self.fence_worker(edit);
         }
         Ok(())
     }
@@ -257,10 +260,13 @@ impl ClusterState {
                 Some(owner) => format!("{own}~{owner}"),
                 None => format!("{own}@{}~{MIRROR_OWNER}", content.name),
             };
+            let is_base_origin = transfer.forks.contains(&item.member);
+            let earlier = base.filter(|base| base.copy_of(item.member).is_some()).map_or(0, MirrorPoint::id);
             let request = ReadPointRequest {
                 mirror: mirror.id,
                 point: content.id,
-                base: base.filter(|base| base.copy_of(item.member).is_some()).map_or(0, MirrorPoint::id),
+                base: if is_base_origin { item.origin } else { earlier },
+                is_base_origin,
                 member: item.member,
                 part: part as u32,
                 offset: 0,
@@ -282,25 +288,33 @@ impl ClusterState {
             peer: Some(self.peer(&mirror.peer).ok()?.clone()),
             place: transfer.place,
             attempts: transfer.attempts,
-            volumes: content.parts().map(volume).collect::<Option<_>>()?,
+            volumes: content
+                .parts()
+                .take(end_of_order(mirror, transfer))
+                .map(volume)
+                .collect::<Option<_>>()?,
         })
     }
 
     /// Finds the snapshots that a peer asks for. It reads only intact points of its own mirrors.
     pub fn locate_point(&self, peer: &str, request: &ReadPointRequest) -> Result<LocatePointReply> {
-        let mirror = self.mirror_with(request.mirror).filter(|mirror| mirror.peer == peer);
+        let mirror = self.mirrors.with_id(request.mirror).filter(|mirror| mirror.peer == peer);
         let mirror =
             mirror.ok_or_else(|| StateError::MirrorNotFound { name: format!("{:016x}", request.mirror) })?;
-        let snapshot = |id: u64| {
+        let snapshot = |(id, member): (u64, u64)| {
             let point =
                 self.usable_points(mirror).find(|point| point.id() == id).filter(|_| mirror.role().sends());
-            let found =
-                point.and_then(|point| point.copy_of(request.member)?.snapshots.get(request.part as usize));
+            let found = point.and_then(|point| point.copy_of(member)?.snapshots.get(request.part as usize));
             let missing = || refused(mirror, "the site is no longer the primary, or no longer has the point");
             found.map(|id| &self.map.volumes[&VolumeId(*id)]).ok_or_else(missing)
         };
-        let (new, base) =
-            (snapshot(request.point)?, (request.base != 0).then(|| snapshot(request.base)).transpose()?);
+        let base = if request.is_base_origin {
+            (request.point, request.base)
+        } else {
+            (request.base, request.member)
+        };
+        let new = snapshot((request.point, request.member))?;
+        let base = (request.base != 0).then(|| snapshot(base)).transpose()?;
         Ok(LocatePointReply {
             snapshot: new.name.clone(),
             base: base.map(|base| base.name.clone()).unwrap_or_default(),

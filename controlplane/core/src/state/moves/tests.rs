@@ -154,7 +154,7 @@ fn a_move_is_reversed_by_the_earlier_policy_or_by_a_cancellation() {
         assert_eq!((volume(&state, "vm").lineage, epochs(&state)), (to, vec![2; 512]));
         advance(&mut state, to, MoveStage::Copying);
         advance(&mut state, to, MoveStage::Done);
-        assert_eq!((volume(&state, "vm"), state.earlier.len()), (before, 0));
+        assert_eq!((state.volumes.earlier(before.id), volume(&state, "vm")), (None, before));
 
         assert_eq!(state.unused_pools(), [pool].into());
         let known = state.map.clone();
@@ -181,7 +181,7 @@ fn an_older_volume_grows_only_after_a_truncation_and_none_runs_during_a_move() {
     use xsan_formats::proto::command::{BeginErasure, EndErasure};
     let mut state = at_fifth_level();
     let id = volume(&state, "vm").id;
-    state.volumes[&id].ends_clean = false;
+    state.volumes.edit(id).ends_clean = false;
     let resize = |state: &mut ClusterState, size_bytes| match state
         .apply(&Command::ResizeVolume(ResizeVolume { name: "vm".into(), size_bytes, allow_shrink: true }))
         .0

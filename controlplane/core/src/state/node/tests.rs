@@ -69,7 +69,7 @@ fn the_second_registration_keeps_attachments_and_reports_damage() {
     register(&mut state, opening(), Vec::new());
     assert_eq!(state.map().nodes[&NODE].data, Some(open()));
     assert_eq!(state.map().volume_named("vm").unwrap().attached_nodes, [NODE]);
-    assert!(state.map().groups.keys().all(|group| state.is_damaged(NODE, *group)));
+    assert!(state.map().groups.keys().all(|group| state.nodes.is_damaged(NODE, *group)));
 }
 
 #[test]
@@ -100,6 +100,6 @@ fn a_store_that_returns_to_a_running_process_reports_its_losses() {
     let damage = DamagedStore { store: process.stores[0].id, intact_groups: Vec::new() };
     register(&mut state, process, vec![damage]);
     for group in state.map().groups.values() {
-        assert!(state.is_damaged(NODE, group.id) && group.member(NODE).unwrap().boot_id == BootId(0));
+        assert!(state.nodes.is_damaged(NODE, group.id) && group.member(NODE).unwrap().boot_id == BootId(0));
     }
 }

@@ -12,7 +12,7 @@ use crate::state::invariants::{Checked, are_distinct, rules_of};
 
 impl ClusterState {
     pub(in crate::state) fn check_nvme(&self) -> Checked {
-        let (table, rule) = (&*self.nvme, rules_of(Key::Nvme));
+        let (table, rule) = (&**self.nvme, rules_of(Key::Nvme));
         rule("a table without a version is empty", table.version != 0 || *table == NvmeTable::default())?;
         let are_in_order = table.hosts.is_sorted_by(|a, b| a.id < b.id);
         rule(
@@ -75,7 +75,7 @@ impl ClusterState {
                 "only an active controller at an attached node has a path",
                 !export.has_path() || is_active && is_attached,
             )?;
-            rule("the leader confirms its paths", export.since <= self.nvme_awaited.0)?;
+            rule("the leader confirms its paths", export.since <= self.nvme.awaited().0)?;
         }
         rule(
             "only its hosts are registered",

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeId};
 use xsan_formats::limits::NVME_CONTROLLERS_MAX;
 use xsan_formats::map::{Durability, Volume};
-use xsan_formats::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost, NvmeReport};
+use xsan_formats::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost};
 
 use crate::state::command::{CommandError, ConfirmNvme, EndNvmePaths, Reply, ReportNvme};
 use crate::state::error::StateError;
@@ -23,13 +23,13 @@ use crate::state::{ClusterState, Touched};
 impl ClusterState {
     /// The map that paths or reservations wait for, unless all data processes know it.
     pub fn nvme_awaited(&self) -> Option<MapVersion> {
-        Some(self.nvme_awaited).filter(|awaited| *awaited > self.map.nvme_known)
+        Some(self.nvme.awaited()).filter(|awaited| *awaited > self.map.nvme_known)
     }
 
     /// Lets the leader confirm the map of this command. Returns its version.
     pub(super) fn await_map(&mut self) -> u64 {
-        self.nvme_awaited = self.next_version();
-        self.nvme_awaited.0
+        self.nvme.await_map(self.next_version());
+        self.nvme.awaited().0
     }
 
     pub(in crate::state) fn confirm_nvme(
@@ -37,7 +37,7 @@ impl ClusterState {
         known: &ConfirmNvme,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let version = MapVersion(known.version).min(self.nvme_awaited);
+        let version = MapVersion(known.version).min(self.nvme.awaited());
         if version > self.map.nvme_known {
             (self.map.nvme_known, touched.settings) = (version, true);
         }
@@ -49,17 +49,9 @@ impl ClusterState {
         end: &EndNvmePaths,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        self.end_controllers(|controller| end.nodes.contains(&controller.node), touched);
+        self.nvme
+            .end_controllers(|controller| end.nodes.contains(&controller.node), &mut self.nvme_edit(touched));
         Ok(Reply::Done)
-    }
-
-    fn end_controllers(&mut self, has_ended: impl Fn(&NvmeController) -> bool, touched: &mut Touched) {
-        if self.nvme.hosts.iter().flat_map(|host| &host.controllers).any(&has_ended) {
-            for host in &mut self.change_nvme(touched).hosts {
-                host.controllers.retain(|controller| !has_ended(controller));
-                host.active.take_if(|active| has_ended(active));
-            }
-        }
     }
 
     /// Takes over the state of a gateway. Does nothing if its data process is not registered any more.
@@ -73,11 +65,11 @@ impl ClusterState {
         if !self.is_registered(node, Incarnation(command.incarnation)) {
             return Ok(Reply::Done);
         }
-        let listed = self.update_gateway(command, report, touched);
+        let listed = self.nvme.update_gateway(command, report, &mut self.nvme_edit(touched));
         let open = BTreeSet::from_iter(report.open.iter().map(|open| open.serial));
         let is_closed =
             |one: &NvmeController| one.serial <= report.last_serial && !open.contains(&one.serial);
-        self.end_controllers(|one| one.node == node.0 && is_closed(one), touched);
+        self.nvme.end_controllers(|one| one.node == node.0 && is_closed(one), &mut self.nvme_edit(touched));
         for new in report.open.iter().filter(|open| open.serial > listed && open.serial <= report.last_serial)
         {
             let controller = NvmeController { node: node.0, serial: new.serial };
@@ -111,28 +103,6 @@ impl ClusterState {
         self.map.volumes.get(&id)?.exports().iter().find(is_meant).copied()
     }
 
-    /// Returns the last serial number that the gateway had reported before.
-    fn update_gateway(&mut self, command: &ReportNvme, report: &NvmeReport, touched: &mut Touched) -> u64 {
-        let old = self.nvme.gateway(NodeId(command.node)).copied();
-        let listed =
-            old.filter(|old| old.incarnation == command.incarnation).map_or(0, |old| old.last_serial);
-        let free = || (0..).find(|slot| self.nvme.gateways.iter().all(|other| other.slot != *slot));
-        let new = NvmeGateway {
-            node: command.node,
-            incarnation: command.incarnation,
-            port: report.port,
-            discovery_port: report.discovery_port,
-            slot: old.map(|old| old.slot).or_else(free).expect("there are fewer nodes than numbers"),
-            last_serial: listed.max(report.last_serial),
-        };
-        if old != Some(new) {
-            let gateways = &mut self.change_nvme(touched).gateways;
-            gateways.retain(|other| other.node != new.node);
-            gateways.insert(gateways.partition_point(|other| other.node < new.node), new);
-        }
-        listed
-    }
-
     /// Brings the paths in line with the changes of a command.
     pub(in crate::state) fn publish_paths(&mut self, touched: &mut Touched) {
         if self.nvme.version == 0 {
@@ -153,7 +123,10 @@ impl ClusterState {
             }
         }
         if !detached.is_empty() {
-            self.end_controllers(|one| detached.contains(&(one.node, one.serial)), touched);
+            self.nvme.end_controllers(
+                |one| detached.contains(&(one.node, one.serial)),
+                &mut self.nvme_edit(touched),
+            );
         }
         if touched.nvme || !touched.nodes.is_empty() {
             hosts.extend(self.nvme.hosts.iter().filter(|host| !self.is_settled(host)).map(|host| host.id));
@@ -169,17 +142,19 @@ impl ClusterState {
     fn follow_nodes(&mut self, touched: &mut Touched) {
         let is_old = |one: &&NvmeGateway| !self.is_registered(NodeId(one.node), Incarnation(one.incarnation));
         let old = BTreeSet::from_iter(self.nvme.gateways.iter().filter(is_old).map(|one| one.node));
-        self.end_controllers(|controller| old.contains(&controller.node), touched);
+        self.nvme.end_controllers(|controller| old.contains(&controller.node), &mut self.nvme_edit(touched));
         let removed =
             Vec::from_iter(old.into_iter().filter(|node| !self.map.nodes.contains_key(&NodeId(*node))));
-        if !removed.is_empty() {
-            self.change_nvme(touched).gateways.retain(|gateway| !removed.contains(&gateway.node));
-        }
+        self.nvme.remove_gateways(&removed, &mut self.nvme_edit(touched));
     }
 
     /// The controller that should serve. The active one gives way only if its node is about to stop.
     fn wanted(&self, host: &NvmeHost) -> Option<NvmeController> {
-        host.active.iter().chain(&host.controllers).copied().min_by_key(|one| self.avoids(NodeId(one.node)))
+        host.active
+            .iter()
+            .chain(&host.controllers)
+            .copied()
+            .min_by_key(|one| self.nodes.avoids(NodeId(one.node)))
     }
 
     /// Whether a host has the right active controller, and no path without one.

@@ -7,7 +7,7 @@ fn a_group_changes_by_compare_and_set_on_its_epoch() {
     let mut state = cluster();
     state.apply(&new_volume("vm", 1));
     let group = any_group(&state);
-    let since = state.primary_since(group.id);
+    let since = state.histories.primary_since(group.id);
     let other = group.acting().find(|m| Some(m.node) != group.primary).expect("three members").node;
     let change = GroupChange {
         group: group.id,
@@ -20,8 +20,8 @@ fn a_group_changes_by_compare_and_set_on_its_epoch() {
     assert_eq!(state.apply(&batch).0, Reply::Groups { changed: 1, refused: 1 });
     let changed = any_group(&state);
     assert_eq!((changed.epoch, changed.primary), (group.epoch.next(), Some(other)));
-    assert!(state.primary_since(group.id) > since);
-    assert_eq!(state.primary_since(group.id), state.version());
+    assert!(state.histories.primary_since(group.id) > since);
+    assert_eq!(state.histories.primary_since(group.id), state.version());
     let version = state.version();
     assert_eq!(state.apply(&batch).0, Reply::Groups { changed: 0, refused: 2 });
     assert_eq!(state.version(), version, "without an effect, the version stays");
@@ -60,8 +60,11 @@ fn a_group_stays_damaged_until_its_learner_is_promoted() {
     state.apply(&new_volume("vm", 1));
     let group = any_group(&state);
     state.apply(&started(2, 2001, true));
-    assert!(state.is_damaged(NodeId(2), group.id));
-    assert!(!state.is_damaged(NodeId(2), GroupId::new(PoolId(1), 6)), "this group is intact in the store");
+    assert!(state.nodes.is_damaged(NodeId(2), group.id));
+    assert!(
+        !state.nodes.is_damaged(NodeId(2), GroupId::new(PoolId(1), 6)),
+        "this group is intact in the store"
+    );
     let mut change = GroupChange {
         group: group.id,
         expected: group.epoch,
@@ -73,16 +76,16 @@ fn a_group_stays_damaged_until_its_learner_is_promoted() {
         (member.learner, member.damaged, member.incarnation) = (true, true, Incarnation(2001));
     }
     state.apply(&Command::ReconfigureGroups([change.clone()].into_iter().collect()));
-    assert!(state.is_damaged(NodeId(2), group.id));
+    assert!(state.nodes.is_damaged(NodeId(2), group.id));
     // The store may have recovered the groups that it still listed, and now report no damage.
     state.apply(&started(2, 2002, false));
-    assert!(state.is_damaged(NodeId(2), group.id), "the node has not been a learner since");
+    assert!(state.nodes.is_damaged(NodeId(2), group.id), "the node has not been a learner since");
     change.expected = group.epoch.next();
     for member in change.members.iter_mut().filter(|m| m.node == NodeId(2)) {
         (member.learner, member.damaged, member.incarnation) = (false, false, Incarnation(2002));
     }
     state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
-    assert!(!state.is_damaged(NodeId(2), group.id));
+    assert!(!state.nodes.is_damaged(NodeId(2), group.id));
 }
 
 /// Regression: a promotion cleared new damage.
@@ -102,11 +105,11 @@ fn a_promotion_clears_the_damage_of_the_promoted_incarnation_only() {
     change.members.iter_mut().filter(|m| m.node == NodeId(2)).for_each(|member| member.learner = true);
     state.apply(&Command::ReconfigureGroups([change.clone()].into_iter().collect()));
     state.apply(&started(2, 2001, true));
-    assert!(state.is_damaged(NodeId(2), group.id));
+    assert!(state.nodes.is_damaged(NodeId(2), group.id));
     change.expected = group.epoch.next();
     change.members.iter_mut().for_each(|member| member.learner = false);
     state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
-    assert!(state.is_damaged(NodeId(2), group.id));
+    assert!(state.nodes.is_damaged(NodeId(2), group.id));
 }
 
 #[test]
@@ -175,6 +178,6 @@ fn a_requested_light_scrub_keeps_a_pending_deep_one() {
         (None, None),
     ] {
         assert_eq!(ask(&mut state, asked), changed);
-        assert_eq!(state.scrubs(groups[0]).request, kept);
+        assert_eq!(state.histories.scrubs(groups[0]).request, kept);
     }
 }

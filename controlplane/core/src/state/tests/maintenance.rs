@@ -26,14 +26,14 @@ fn maintenance_that_would_stop_groups_is_refused_unless_forced() {
     let mut state = cluster();
     state.apply(&new_volume("vm", 1));
     assert_eq!(state.apply(&maintenance(1, true)).0, Reply::Done);
-    assert!(state.is_in_maintenance(NodeId(1)) && state.avoids(NodeId(1)));
+    assert!(state.nodes.is_in_maintenance(NodeId(1)) && state.nodes.avoids(NodeId(1)));
     assert!(state.apply(&maintenance(1, true)).1.is_empty(), "maintenance is on already");
     // Two of three replicas are needed, so a second node in maintenance would stop the groups.
     assert_eq!(refused(&mut state, maintenance(2, true)), Code::MaintenanceStopsIo);
     let forced = Command::SetMaintenance(SetMaintenance { node: 2, on: true, force: true });
     assert_eq!(state.apply(&forced).0, Reply::Done);
     assert_eq!(state.apply(&maintenance(1, false)).0, Reply::Done);
-    assert!(!state.avoids(NodeId(1)));
+    assert!(!state.nodes.avoids(NodeId(1)));
     assert_eq!(refused(&mut state, maintenance(9, true)), Code::NodeNotFound);
 }
 

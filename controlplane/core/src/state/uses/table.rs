@@ -19,9 +19,9 @@ macro_rules! uses {
 uses! {
     /// Its mirror is not the primary at this site. The snapshots of such a volume can be used.
     Standby,
-    /// It is a member of a mirror but no file of a pool, or it is the snapshot of a point.
+    /// It is a member of a mirror by its name, or it is the snapshot of a point.
     Member,
-    /// It is a file of a pool, and a member of a mirror.
+    /// It is a member of a mirror, and a file of a pool or selected by a pattern.
     MirroredFile,
     /// An NVMe host has it, whether that is connected or not.
     Export,

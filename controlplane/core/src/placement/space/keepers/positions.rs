@@ -69,7 +69,7 @@ impl<'a> Positions<'a> {
     ) -> Option<Self> {
         let (code, state) = (pool.code?, input.state);
         let is_gone = |node: NodeId| input.is_gone(node);
-        let is_lost = |node: NodeId| is_gone(node) && state.departure(node) == Departure::Lost;
+        let is_lost = |node: NodeId| is_gone(node) && state.nodes().departure(node) == Departure::Lost;
         let store_of = |keeper: Keeper| layout.store_of(Replica { node: keeper.node, store: keeper.store });
         let position = |(bytes, position)| {
             let [present, incoming] = [false, true].map(|is_incoming| {

@@ -393,7 +393,7 @@ impl Fleet {
 
     /// The fill of each store whose node is up, in percent, rounded up.
     pub fn fills(&self) -> BTreeMap<(NodeId, StoreId), u64> {
-        let stays = |node: NodeId| self.state.departure(node) == Departure::Stays;
+        let stays = |node: NodeId| self.state.nodes().departure(node) == Departure::Stays;
         let stores = self.up_stores().filter(|((node, _), _)| stays(*node));
         stores.map(|(store, capacity)| (store, (self.used(store) * 100).div_ceil(capacity))).collect()
     }

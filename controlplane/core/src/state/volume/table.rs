@@ -1,0 +1,216 @@
+//! What the state knows about volumes and snapshots beside the map.
+//!
+//! Invariants
+//! - Exactly the volumes of the map have a record.
+//! - Only a volume that moves has earlier values.
+
+use imbl::OrdMap;
+use xsan_formats::ids::VolumeId;
+use xsan_formats::map::{ClusterMap, MoveStage};
+use xsan_formats::proto::{EarlierPolicy, FileOwner, LimitsChange, VolumeRecord};
+
+use crate::state::Touched;
+use crate::state::image::Key;
+use crate::state::invariants::{Checked, rules_of};
+
+/// State of a volume that is not part of the map.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(in crate::state) struct VolumePrivate {
+    /// The request that created the volume.
+    pub request: u64,
+    /// A change of its policy changes the volume.
+    pub follows_policy: bool,
+    /// The durability was chosen for this volume.
+    pub own_durability: bool,
+    /// The replica count was chosen for this volume.
+    pub own_replica_count: bool,
+    /// Limits that were chosen for this volume.
+    pub own_limits: LimitsChange,
+    /// A takeover has named the owner, who has not opened the volume yet.
+    pub is_reserved: bool,
+    /// The id of the snapshot that this snapshot is a copy of. 0: none.
+    pub content_id: u64,
+    /// Owner and permissions of a file, or of the directory of a parent's pool.
+    pub owner: Option<FileOwner>,
+    /// The limit of a parent's pool in percent of its size. 0: no limit. `None`: 100.
+    pub overcommit_percent: Option<u32>,
+    /// The last change of the size was a write behind the end.
+    pub has_grown: bool,
+    /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
+    pub ends_clean: bool,
+    /// No client has ever opened the volume, and it is no clone. So it has no data.
+    pub is_unopened: bool,
+    /// No schedule deletes this snapshot before this time.
+    pub spared_until_unix_ms: u64,
+    /// How often an operator has accepted a loss of its data.
+    pub accepted_losses: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Properties {
+    records: OrdMap<VolumeId, VolumePrivate>,
+    /// The values of moving volumes before their move.
+    earlier: OrdMap<VolumeId, EarlierPolicy>,
+}
+
+impl Properties {
+    /// A missing volume has the defaults.
+    pub(in crate::state) fn get(&self, id: VolumeId) -> VolumePrivate {
+        self.records.get(&id).copied().unwrap_or_default()
+    }
+
+    /// A number that a snapshot shares only with its copies. Its name may be used again for other content.
+    pub fn content_id(&self, snapshot: VolumeId) -> u64 {
+        match self.get(snapshot) {
+            // The request is random, but may have taken several snapshots.
+            VolumePrivate { content_id: 0, request, .. } => request ^ u64::from(snapshot.0),
+            copy => copy.content_id,
+        }
+    }
+
+    /// Whether a volume surely has no data.
+    pub fn is_unopened(&self, id: VolumeId) -> bool {
+        self.get(id).is_unopened
+    }
+
+    /// Whether a takeover has named an owner, who has not opened the volume yet.
+    pub fn is_reserved(&self, id: VolumeId) -> bool {
+        self.get(id).is_reserved
+    }
+
+    /// Whether the last change of a file's size was a write behind its end. That is no order to resize a disk.
+    pub fn has_grown(&self, id: VolumeId) -> bool {
+        self.get(id).has_grown
+    }
+
+    /// Owner and permissions of a file, or of the directory of a parent's pool. `None`: they were never changed.
+    pub fn file_owner(&self, id: VolumeId) -> Option<FileOwner> {
+        self.get(id).owner
+    }
+
+    /// See `proto::SetOvercommitRequest`. `None`: 100.
+    pub fn overcommit_percent(&self, parent: VolumeId) -> Option<u32> {
+        self.get(parent).overcommit_percent
+    }
+
+    /// Changes with each acceptance of a loss. So a backup notices one since its last point.
+    pub fn accepted_losses(&self, id: VolumeId) -> u32 {
+        self.get(id).accepted_losses
+    }
+
+    /// The time before which no schedule deletes a snapshot.
+    pub fn spared_until_unix_ms(&self, snapshot: VolumeId) -> u64 {
+        self.get(snapshot).spared_until_unix_ms
+    }
+
+    pub(in crate::state) fn ends_clean(&self, id: VolumeId) -> bool {
+        self.get(id).ends_clean
+    }
+
+    /// Whether this request has created a volume or snapshot that still exists.
+    pub(in crate::state) fn knows_request(&self, request: u64) -> bool {
+        request != 0 && self.records.values().any(|record| record.request == request)
+    }
+
+    pub(in crate::state) fn earlier(&self, id: VolumeId) -> Option<&EarlierPolicy> {
+        self.earlier.get(&id)
+    }
+
+    pub(in crate::state) fn insert(&mut self, id: VolumeId, record: VolumePrivate) {
+        self.records.insert(id, record);
+    }
+
+    /// The caller touches the volume.
+    pub(in crate::state) fn edit(&mut self, id: VolumeId) -> &mut VolumePrivate {
+        self.records.entry(id).or_default()
+    }
+
+    pub(in crate::state) fn set_grown(&mut self, id: VolumeId, has_grown: bool, touched: &mut Touched) {
+        if self.has_grown(id) != has_grown {
+            self.edit(id).has_grown = has_grown;
+            touched.volumes.insert(id);
+        }
+    }
+
+    pub(in crate::state) fn set_owner(
+        &mut self,
+        id: VolumeId,
+        owner: Option<FileOwner>,
+        touched: &mut Touched,
+    ) {
+        if self.file_owner(id) != owner {
+            self.edit(id).owner = owner;
+            touched.volumes.insert(id);
+        }
+    }
+
+    /// Returns whether it had earlier values before.
+    pub(in crate::state) fn set_earlier(&mut self, id: VolumeId, earlier: Option<EarlierPolicy>) -> bool {
+        match earlier {
+            Some(earlier) => self.earlier.insert(id, earlier).is_some(),
+            None => self.earlier.remove(&id).is_some(),
+        }
+    }
+
+    pub(in crate::state) fn remove(&mut self, id: VolumeId) {
+        self.records.remove(&id);
+        self.earlier.remove(&id);
+    }
+
+    /// This part's fields of a volume's record.
+    pub(in crate::state) fn record(&self, id: VolumeId) -> VolumeRecord {
+        let own = self.get(id);
+        VolumeRecord {
+            request: own.request,
+            follows_policy: own.follows_policy,
+            own_durability: own.own_durability,
+            own_replica_count: own.own_replica_count,
+            is_reserved: own.is_reserved,
+            content_id: own.content_id,
+            own_limits: (own.own_limits != LimitsChange::default()).then_some(own.own_limits),
+            spared_until_unix_ms: own.spared_until_unix_ms,
+            owner: own.owner,
+            overcommit_percent: own.overcommit_percent,
+            has_grown: own.has_grown,
+            ends_clean: own.ends_clean,
+            is_unopened: own.is_unopened,
+            accepted_losses: own.accepted_losses,
+            earlier: self.earlier(id).cloned(),
+            ..VolumeRecord::default()
+        }
+    }
+
+    pub(in crate::state) fn load(&mut self, id: VolumeId, record: &VolumeRecord) {
+        let own = VolumePrivate {
+            request: record.request,
+            follows_policy: record.follows_policy,
+            own_durability: record.own_durability,
+            own_replica_count: record.own_replica_count,
+            own_limits: record.own_limits.unwrap_or_default(),
+            is_reserved: record.is_reserved,
+            content_id: record.content_id,
+            spared_until_unix_ms: record.spared_until_unix_ms,
+            owner: record.owner,
+            overcommit_percent: record.overcommit_percent,
+            has_grown: record.has_grown,
+            ends_clean: record.ends_clean,
+            is_unopened: record.is_unopened,
+            accepted_losses: record.accepted_losses,
+        };
+        self.insert(id, own);
+        self.set_earlier(id, record.earlier.clone());
+    }
+
+    pub(in crate::state) fn check(&self, map: &ClusterMap) -> Checked {
+        let rule = rules_of(Key::Head);
+        rule(
+            "exactly the volumes of the map have a private part",
+            self.records.keys().eq(map.volumes.keys()),
+        )?;
+        let is_moving = |id| {
+            let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));
+            one.is_some_and(|one| one.stage != MoveStage::Done)
+        };
+        rule("only moving volumes have earlier values", self.earlier.keys().all(is_moving))
+    }
+}

@@ -1,0 +1,210 @@
+//! The commands that neither a history nor the mirror's operator draws: NVMe, users, keys, scrubs, settings and recoveries.
+
+use xsan_control_core::state::command::{Command, KeeperChange};
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::change_roster::Change;
+use xsan_protocol::proto::command::*;
+use xsan_protocol::proto::{self, nvme_report};
+
+use crate::history::commands::History;
+
+pub const KINDS: u32 = 8;
+const LOG_END: proto::LogPosition = proto::LogPosition { term: 1, index: 9 };
+
+/// `kind` is below `KINDS`. `None`: the state has no object for it.
+pub fn draw(own: &mut History, kind: u32) -> Option<Command> {
+    match kind {
+        0..2 => of_nvme(own),
+        2 => of_user(own),
+        3 => of_file(own),
+        4 => of_node(own),
+        5 => of_group(own),
+        6 => of_file_snapshot(own),
+        _ => wrapped(own),
+    }
+}
+
+fn node(own: &mut History) -> Option<(u32, u64)> {
+    let node = own.pick(&Vec::from_iter(own.state.map().nodes.keys().copied()))?;
+    Some((node.0, own.state.registered(node)?.0))
+}
+
+fn of_nvme(own: &mut History) -> Option<Command> {
+    let (hosts, name) = (own.state.nvme().hosts.clone(), own.word(&["left", "right"]));
+    let Some(host) = own.pick(&hosts).filter(|_| own.below(8) > 0) else {
+        let new =
+            proto::NvmeHost { nqn: format!("nqn.{name}"), name, request: own.random(), ..Default::default() };
+        return Some(Command::AddNvmeHost(AddNvmeHost {
+            host: Some(new),
+            replaces: own.coin(),
+            subsystem: "nqn.s".into(),
+        }));
+    };
+    let ((node, incarnation), volume) = (node(own)?, own.volume()?.id.0);
+    Some(match own.below(9) {
+        0..2 => Command::ExportVolume(ExportVolume {
+            volume,
+            host: host.name,
+            read_only: own.coin(),
+            uuid: vec![1; 16],
+        }),
+        2..5 => Command::UnexportVolume(UnexportVolume { volume: own.pick(&host.volumes)?, host: host.name }),
+        5 => {
+            let serial = own.state.nvme().gateway(NodeId(node)).map_or(0, |gateway| gateway.last_serial) + 1;
+            let open = vec![nvme_report::Open { serial, host: host.id, revision: host.revision }];
+            let report = Some(proto::NvmeReport { last_serial: serial, open, ..Default::default() });
+            Command::ReportNvme(ReportNvme { node, incarnation, report })
+        }
+        6 => Command::EndNvmePaths(EndNvmePaths { nodes: vec![node] }),
+        7 => Command::ConfirmNvme(ConfirmNvme { version: own.state.version().0 }),
+        _ => Command::RemoveNvmeHost(proto::DeleteNvmeHostRequest { name }),
+    })
+}
+
+fn of_user(own: &mut History) -> Option<Command> {
+    let (name, prefix) = (own.word(&["red", "blue"]), own.word(&["a", "pool/", "m"]));
+    let rights = Some(proto::Rights {
+        role: proto::Role::Tenant.into(),
+        prefix: prefix.clone(),
+        ..Default::default()
+    });
+    let user = proto::User { name: name.clone(), rights, created_unix_ms: 1, ..Default::default() };
+    let roster = |change| Command::ChangeRoster(proto::ChangeRoster { change: Some(change) });
+    Some(match own.below(10) {
+        0 => roster(Change::AddUser(user)),
+        1 => roster(Change::RemoveUser(user)),
+        2 => Command::AddKey(proto::AccessKey {
+            access_key: name.clone(),
+            user: name.clone(),
+            name,
+            ..Default::default()
+        }),
+        3 => Command::RemoveKey(RemoveKey { access_key: name }),
+        4 => {
+            Command::SetWebhook(proto::Webhook { name, url: "http://localhost".into(), ..Default::default() })
+        }
+        5 => Command::RemoveWebhook(proto::DeleteWebhookRequest { name }),
+        6 => Command::BlockPublicAccess(BlockPublicAccess { is_blocked: own.coin() }),
+        7 => Command::MarkLocks(proto::MarkLocksRequest {
+            store: own.pick(&own.state.catalog().stores.clone())?.id,
+        }),
+        8 => Command::MarkQuota(proto::MarkQuota { prefix, used_bytes_max: 0, is_full: own.coin() }),
+        _ => Command::RemoveQuota(proto::DeleteTenantQuotaRequest { prefix }),
+    })
+}
+
+fn of_file(own: &mut History) -> Option<Command> {
+    let (one, (node, incarnation)) = (own.volume()?, node(own)?);
+    let (volume, lineage) = (one.id.0, one.lineage.0);
+    Some(match own.below(8) {
+        0 => {
+            let (size_bytes, kind) = (u64::from(own.below(4)) << 28, own.below(3) as i32);
+            Command::ResizeFile(proto::ResizeFileRequest { volume, size_bytes, kind, run: 0 })
+        }
+        1 => {
+            let owner = Some(proto::FileOwner { uid: own.below(3), gid: 0, mode: 0o600 });
+            Command::SetFileOwner(proto::SetFileOwnerRequest { volume, owner })
+        }
+        2 => Command::SetOvercommit(proto::SetOvercommitRequest {
+            pool: "pool".into(),
+            percent: 100 * own.below(3),
+        }),
+        3 => Command::BeginErasure(BeginErasure { volume }),
+        4 => Command::MoveHome(MoveHome { lineage, home: 0 }),
+        5 => Command::MoveToSuccessors(MoveToSuccessors { lineages: vec![lineage] }),
+        6 => Command::Attach(Attach { volume: one.name, node, incarnation }),
+        _ => Command::FenceGateway(proto::FenceGatewayRequest {
+            store: own.pick(&own.state.catalog().stores.clone())?.id,
+            node,
+        }),
+    })
+}
+
+fn of_node(own: &mut History) -> Option<Command> {
+    let ((node, incarnation), log_end) = (node(own)?, Some(LOG_END));
+    Some(match own.below(13) {
+        // A repetition, since the level of the site stays.
+        0 => Command::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: own.state.feature_level().number(),
+            nodes: vec![node],
+        }),
+        1 => own.pick(&History::beginning()[..10])?,
+        2 => Command::DataFlushed(DataFlushed { node, incarnation }),
+        3 => Command::SetMaintenance(SetMaintenance { node, on: own.coin(), force: own.coin() }),
+        4 => Command::SetVoting(SetVoting { node, voting: own.below(3) as i32 }),
+        5 => Command::SetAddress(SetAddress { node, address: format!("127.0.9.{node}"), control_port: 9 }),
+        6 => Command::SetClientAddresses(SetClientAddresses {
+            node,
+            addresses: vec![format!("127.0.8.{node}")],
+        }),
+        7 => Command::SetDistrust(proto::Distrust {
+            links: Vec::new(),
+            isolated: Vec::from_iter(own.coin().then_some(node)),
+        }),
+        8 => Command::ChangeSettings(ChangeSettings {
+            fill_limit_percent: 80 + own.below(10),
+            ..Default::default()
+        }),
+        9 => Command::Recover(Recover { node, log_end, clusters: vec![7] }),
+        10 => {
+            let instance = own.state.nodes().instance(NodeId(node));
+            Command::Rejoin(proto::RejoinRequest { node, instance, log_end, founding: 7 })
+        }
+        11 => Command::StoreFailed(StoreFailed { node: 5, incarnation, store: 5 }),
+        _ => Command::SetMetaProcess(proto::MetaProcess {
+            node,
+            run: own.random(),
+            address: "127.0.0.1:9001".into(),
+            ..Default::default()
+        }),
+    })
+}
+
+fn of_group(own: &mut History) -> Option<Command> {
+    let group = own.pick(&Vec::from_iter(own.state.map().groups.values().cloned()))?;
+    let (pool, deep) = (u32::from(group.id.pool().0), own.coin());
+    Some(match own.below(6) {
+        0 => Command::WishScrubs(WishScrubs {
+            groups: vec![group.id.0],
+            wish: Some(proto::ScrubWish { deep, unix_ms: 5 }),
+        }),
+        1 => {
+            let number = own.state.histories().scrubs(group.id).order_number(deep);
+            let order = Some(proto::ScrubOrder { group: group.id.0, deep, number });
+            let scrubs = vec![proto::ScrubReport { order, findings: Some(proto::ScrubFindings::default()) }];
+            Command::EndScrubs(EndScrubs { unix_ms: 6, scrubs })
+        }
+        2 => Command::ChangeKeepers([KeeperChange::of(&group)].into_iter().collect()),
+        3 => Command::ChangeGroupCount(ChangeGroupCount { pool, group_count: 2 << own.below(2) }),
+        4 => Command::RemovePool(RemovePool { pool }),
+        _ => Command::RestoreMinimum(RestoreMinimum { pool }),
+    })
+}
+
+/// The next step in the life of one snapshot. A history draws these too rarely in their order.
+fn of_file_snapshot(own: &mut History) -> Option<Command> {
+    let new = NewFileSnapshot { name: "home@u".into(), request: own.random(), ..Default::default() };
+    own.state.catalog().file_system("home")?;
+    Some(match own.state.catalog().file_system(&new.name) {
+        Some(open) => {
+            Command::CloseFileSnapshot(proto::ResignRequest { store: open.id, appointment: open.appointment })
+        }
+        None if own.state.file_snapshot(&new.name).is_ok() => Command::OpenFileSnapshot(new),
+        None => Command::BeginFileSnapshot(new),
+    })
+}
+
+/// The commands with which the API wraps others.
+fn wrapped(own: &mut History) -> Option<Command> {
+    let (kind, down) = (own.below(3), vec![node(own)?.0]);
+    let inner = own.draw_kind(if kind == 0 { 9 } else { 0 })?;
+    let is_creation = matches!(inner, Command::CreateVolume(_) | Command::CloneSnapshot(_));
+    let is_snapshot = matches!(inner, Command::BeginSnapshot(_));
+    let command = Some(Box::new(inner.into()));
+    Some(match kind {
+        0 => Command::Reschedule(Box::new(Reschedule { command, unix_ms: 1, delete_snapshots: Vec::new() })),
+        _ if is_creation => Command::OnLiveNodes(Box::new(OnLiveNodes { command, down })),
+        _ if is_snapshot => Command::BeyondQuota(Box::new(BeyondQuota { command })),
+        _ => return None,
+    })
+}
