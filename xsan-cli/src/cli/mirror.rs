@@ -87,7 +87,7 @@ pub enum MirrorCommand {
     },
     /// Take members out, first at the primary and then at the standby. They stay, without the snapshots of their points
     #[command(
-        after_help = "Example:\n  xsan-cli mirror remove db db-archive\n\nFor a guest, it takes out only the definition."
+        after_help = "Example:\n  xsan-cli mirror remove db db-archive\n\nFor a guest, it takes out only the definition. For --prefix and --all, it takes out only the pattern."
     )]
     Remove {
         /// Name of the mirror

@@ -18,7 +18,7 @@ use xsan_protocol::proto::{
 use xsan_trust::Caller;
 
 use super::driver::hear;
-use super::{check_unmounted, commit, commit_when_idle, find_point, status_of, try_step};
+use super::{check_unmounted, command, commit, commit_when_idle, find_point, status_of, try_step};
 use crate::Context;
 use crate::error::ApiError;
 use crate::observe::mirrors::point;
@@ -64,7 +64,10 @@ pub async fn demote(
         .filter(|mirror| Some(&mirror.peer) == caller.peer.as_ref())
         .ok_or_else(missing)?;
     if !force {
-        check_unmounted(context, &state, volumes(mirror)).await?;
+        // The demotion adds the file systems that a pattern selects.
+        let demotion = command(context, (id, term), Step::Demote(false));
+        let (after, _) = state.tried(&demotion).map_err(ApiError::Refused)?;
+        check_unmounted(context, &state, volumes(after.mirrors().with_id(id).unwrap_or(mirror))).await?;
     }
     commit(context, (id, term), Step::Demote(force)).await?;
     let (mut states, volumes) = (context.handle.watch_state(), volumes(mirror));

@@ -108,13 +108,20 @@ fn age(ms: u64) -> String {
     }
 }
 
+fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(10) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
 fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check, String)> {
     let (status, peer) = (status(state, mirror, unix_ms), &mirror.peer);
     let (role, peer_role) = (mirror.role(), mirror.seen.as_ref().map(|seen| seen.role()));
     let has_primary = role == MirrorRole::Primary || peer_role == Some(MirrorRole::Primary);
     let is_standby = role == MirrorRole::Standby;
     let left = status.members.iter().filter(|member| member.has_left && is_standby);
-    let left = Vec::from_iter(left.map(|member| member.name.as_str()));
+    let left = Vec::from_iter(left.map(|member| member.name.clone()));
     let is_damaged = is_standby && mirror.history().next_back().is_some_and(|point| !state.is_intact(point));
     let is_explained = is_damaged && state.standby_problem(mirror).as_ref() == Some(&status.problem);
     let (gaps, outsiders) = (state.mirror_gaps(mirror), state.mirror_outsiders(mirror));
@@ -151,17 +158,9 @@ fn of_mirror(state: &ClusterState, mirror: &Mirror, unix_ms: u64) -> Vec<(Check,
         ),
         (is_damaged, Check::MirrorDamaged, "its newest point cannot be promoted".to_owned()),
         (!gaps.is_empty(), Check::CopyIncomplete, gaps[..gaps.len().min(3)].join(". ")),
-        (
-            !outsiders.is_empty(),
-            Check::MirrorOutsiders,
-            format!("it lacks {}", outsiders[..outsiders.len().min(10)].join(", ")),
-        ),
+        (!outsiders.is_empty(), Check::MirrorOutsiders, format!("it lacks {}", some_of(&outsiders))),
         (mirror.is_paused(), Check::MirrorPaused, format!("{pauser} has paused it")),
-        (
-            !left.is_empty(),
-            Check::MirrorLeftovers,
-            format!("newer points lack {}", left[..left.len().min(10)].join(", ")),
-        ),
+        (!left.is_empty(), Check::MirrorLeftovers, format!("newer points lack {}", some_of(&left))),
     ];
     all.into_iter().filter(|(is_found, ..)| *is_found).map(|(_, check, message)| (check, message)).collect()
 }

@@ -20,7 +20,9 @@ pub use table::{Answer, Intent, Use};
 
 /// Whether a member may be deleted. libvirt and tenants create and delete these, and know no mirrors.
 fn may_leave(mirror: &Mirror, volume: &Volume) -> bool {
-    let is_covered = mirror.name_patterns().cover(&volume.name) && !is_internal(&volume.name);
+    let is_covered = mirror.name_patterns().cover(&volume.name)
+        && !is_internal(&volume.name)
+        && volume.libvirt_pool.is_empty();
     (volume.name.contains('/') || is_covered) && volume.snapshot_of.is_none()
 }
 

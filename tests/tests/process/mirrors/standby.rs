@@ -101,6 +101,10 @@ fn an_overlay_without_its_backing_file_is_reported() {
     sites.sync(0, "all").unwrap();
     b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
     assert!(ok(b, "mirror test all").contains("qemu-img rebase"));
+    // The standby keeps the file, but a failover would take it out of its pool.
+    in_the_end(a, "mirror remove all --pool tpl");
+    sites.sync(0, "all").unwrap();
+    b.wait_finding("COPY_INCOMPLETE", "all", true).unwrap();
 }
 
 /// Regression: a template of 16 MiB and six clones of it arrived as 112 MiB.

@@ -8,7 +8,10 @@ use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::MIRROR_MEMBERS_MAX;
 use xsan_formats::map::Volume;
 use xsan_formats::objects::describe_volume;
-use xsan_formats::proto::{Backing, HoldMode, MemberKind, Mirror, MirrorMember, MirrorRole, StoreKind};
+use xsan_formats::proto::{
+    Backing, HoldMode, MemberKind, Mirror, MirrorMember, MirrorRole, PointItem, StoreKind,
+};
+use xsan_formats::selection::Patterns;
 
 use super::bounded;
 use super::incoming::{is_placeholder, own_store_name};
@@ -24,35 +27,58 @@ impl ClusterState {
                 "the newest point of the standby is damaged; the next one copies all data".to_owned(),
             );
         }
+        let items = if point.is_received { &point.content().items[..] } else { &[] };
+        let present = items.iter().filter(|item| mirror.member(item.member).is_some());
+        self.taken_names(mirror, present, ", so its copy has a different name")
+    }
+
+    /// Describes the names of these items that something else has at the standby. `effect` follows the first.
+    pub(super) fn taken_names<'a>(
+        &self,
+        mirror: &Mirror,
+        items: impl Iterator<Item = &'a PointItem>,
+        effect: &str,
+    ) -> Option<String> {
         let mut taken = Vec::new();
-        for item in point.content().items.iter().filter(|_| point.is_received) {
-            let Some(member) = mirror.member(item.member) else { continue };
+        for item in items {
             let holder = self.map.volume_named(&item.name).filter(|_| item.kind() == MemberKind::Volume);
-            let foreign = holder.filter(|holder| self.mirrors.number_of(holder.id) != mirror.number);
-            taken.extend(foreign.map(|volume| (format!("volume named {}", volume.name), "rename or delete")));
-            let store = self.store_of_member(member);
-            if let Some(unnamed) = store.filter(|store| is_placeholder(&store.name, member.id)) {
-                let holder = self.catalog.store_named(unnamed.kind(), &own_store_name(&mirror.peer, item));
-                let foreign = holder.filter(|holder| holder.id != unnamed.id);
-                taken.extend(
-                    foreign
-                        .map(|holder| (format!("{} named {}", holder.kind().noun(), holder.name), "delete")),
-                );
+            if let Some(holder) = holder.filter(|holder| self.mirrors.number_of(holder.id) != mirror.number) {
+                let remedy = match self.mirrors.of(holder.id) {
+                    Some(other) => {
+                        format!("run xsan-cli mirror remove {} {} there, and delete", other.name, holder.name)
+                    }
+                    None => "rename or delete".to_owned(),
+                };
+                taken.push((format!("volume named {}", holder.name), remedy));
             }
-            let store = store.map(|store| store.id);
-            let holders = item.buckets.iter().filter_map(|bucket| self.catalog.bucket(&bucket.name));
-            let foreign = holders.filter(|holder| Some(holder.store) != store);
-            taken.extend(foreign.map(|bucket| (format!("bucket named {}", bucket.name), "delete")));
+            let own = mirror.member(item.member).and_then(|member| self.store_of_member(member));
+            let kind = item
+                .kind()
+                .store_kind()
+                .filter(|_| own.is_none_or(|own| is_placeholder(&own.name, item.member)));
+            let own = own.map(|store| store.id);
+            let stores =
+                kind.and_then(|kind| self.catalog.store_named(kind, &own_store_name(&mirror.peer, item)));
+            let stores = stores
+                .filter(|holder| Some(holder.id) != own)
+                .map(|holder| (holder.kind().noun(), &holder.name));
+            let buckets = item.buckets.iter().filter_map(|bucket| self.catalog.bucket(&bucket.name));
+            let buckets =
+                buckets.filter(|holder| Some(holder.store) != own).map(|holder| ("bucket", &holder.name));
+            taken.extend(
+                stores
+                    .into_iter()
+                    .chain(buckets)
+                    .map(|(noun, name)| (format!("{noun} named {name}"), "delete".to_owned())),
+            );
         }
         let ((first, remedy), others) = taken.split_first()?;
         let names = Vec::from_iter(others.iter().take(5).map(|(name, _)| name.as_str()));
         let more = match others.len() {
             0 => String::new(),
-            count => format!("; so it is with {count} more, such as the {}", names.join(", the ")),
+            count => format!("; the same holds for {count} more, such as the {}", names.join(", the ")),
         };
-        Some(bounded(&format!(
-            "the standby has another {first}, so its copy has a different name; {remedy} one of the two{more}"
-        )))
+        Some(bounded(&format!("the standby has another {first}{effect}; {remedy} one of the two{more}")))
     }
 
     /// Why a standby must not take over while the primary is well.
@@ -80,10 +106,12 @@ impl ClusterState {
     fn baseless_overlays(&self, mirror: &Mirror) -> Vec<String> {
         let describe = |member: &MirrorMember| {
             let Backing { path, file } = member.backing.as_ref().filter(|_| !member.has_left)?;
-            (!file.is_empty() && self.map.volume_named(file).is_none()).then(|| {
+            // A file that has left the mirror leaves its pool at a failover.
+            let has_left = |id: u32| mirror.members.iter().any(|one| one.has_left && one.volumes == [id]);
+            (!file.is_empty() && self.map.volume_named(file).is_none_or(|base| has_left(base.id.0))).then(|| {
                 let (name, path) = (self.member_name(member), path.escape_debug());
                 format!(
-                    "{name} needs the backing file {path}, which this site lacks; add it to the mirror at {}",
+                    "{name} needs the backing file {path}, which the newest point lacks; add it to the mirror at {}",
                     mirror.peer
                 )
             })
@@ -171,15 +199,24 @@ impl ClusterState {
         gaps
     }
 
-    /// The files and buckets of a promoted site that lie where the peer's would be mirrored.
+    /// The things of a promoted site that lie where the peer's would be mirrored.
     pub fn mirror_outsiders(&self, mirror: &Mirror) -> Vec<String> {
         if mirror.role() != MirrorRole::Primary || mirror.promoted_unix_ms == 0 {
             return Vec::new();
         }
-        let files = mirror.own_files.iter().filter_map(|id| self.map.volumes.get(&VolumeId(*id)));
-        let is_in_pool = |name: &str| mirror.pools.iter().any(|pool| name.starts_with(&format!("{pool}/")));
-        let files = files.filter(|file| is_in_pool(&file.name) && self.mirrors.of(file.id).is_none());
-        let mut all = Vec::from_iter(files.map(|file| format!("file {}", file.name)));
+        let own = mirror.own_files.iter().filter_map(|id| self.map.volumes.get(&VolumeId(*id)));
+        let patterns = Patterns { pools: &mirror.pools, all: false, ..mirror.name_patterns() };
+        // A file system keeps its name when it leaves, unlike a volume. The site's other things are normal beside `--all`.
+        let describe = |volume: &Volume| match self.store_of(volume.id) {
+            Some(store) => (patterns.cover(&store.name)
+                || store.kind() == StoreKind::Files && mirror.covers(&store.name))
+            .then(|| store.describe()),
+            None => patterns.cover(&volume.name).then(|| {
+                format!("{} {}", if volume.name.contains('/') { "file" } else { "volume" }, volume.name)
+            }),
+        };
+        let mut all =
+            Vec::from_iter(own.filter(|one| self.mirrors.of(one.id).is_none()).filter_map(describe));
         for store in self.catalog.stores.iter().filter(|store| store.kind() == StoreKind::Objects) {
             if !store.is_mirrored && self.stand_in(mirror, &store.name).is_some() {
                 let new = self

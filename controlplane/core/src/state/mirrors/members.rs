@@ -130,6 +130,7 @@ impl ClusterState {
 
     pub(super) fn add_member(&mut self, edit: &mut Edit, kind: MemberKind, volumes: Vec<u32>) -> Result {
         let (mirror, first) = (&mut edit.mirror, VolumeId(volumes[0]));
+        mirror.own_files.retain(|own| !volumes.contains(own));
         if let Some(member) = mirror.members.iter_mut().find(|member| member.volumes == volumes) {
             member.has_left &= member.is_deleted;
             return Ok(());
@@ -139,7 +140,6 @@ impl ClusterState {
         let id = crc64([edit.command.request, first.0.into()].map(u64::to_le_bytes).as_flattened());
         let mut member = MirrorMember { id, kind: kind.into(), volumes, ..MirrorMember::default() };
         self.admit(&self.map.volumes[&first], Intent::Mirror)?;
-        mirror.own_files.retain(|own| !member.volumes.contains(own));
         member.accepted_losses = self.losses_of(&member);
         volumes_of(&member).for_each(|volume| self.mark_mirrored(volume, mirror.number, edit.touched));
         mirror.members.push(member);
@@ -163,7 +163,7 @@ impl ClusterState {
         }
         mirror.pools.retain(|pool| !selection.pools.contains(pool));
         if let Some(patterns) = selection.patterns.as_ref().filter(|_| self.keeps_whole()) {
-            self.remove_patterns(mirror, patterns)?;
+            Self::remove_patterns(mirror, patterns)?;
         }
         mirror.guests.retain(|guest| !selection.guests.contains(&guest.name));
         let files = selection.pools.iter().flat_map(|pool| self.pool_files(pool)).map(|file| vec![file.id.0]);
@@ -171,6 +171,12 @@ impl ClusterState {
             Vec::from_iter(self.resolve(selection)?.into_iter().map(|(_, volumes)| volumes).chain(files))
         {
             let Some(index) = mirror.members.iter().position(|member| member.volumes == volumes) else {
+                // A pattern would add it with the next point.
+                let pending =
+                    self.pending_members(mirror).into_iter().find(|id| Some(&id.0) == volumes.last());
+                mirror
+                    .own_files
+                    .extend(pending.filter(|_| mirror.role() == MirrorRole::Primary).map(|id| id.0));
                 continue;
             };
             let (member, name) = (&mirror.members[index], self.member_name(&mirror.members[index]));

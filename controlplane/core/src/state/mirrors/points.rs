@@ -118,7 +118,8 @@ impl ClusterState {
             let [common, received] = ids.map(|point| point.map_or(0, MirrorPoint::id));
             [common, received, mirror.promoted_from]
         });
-        let received = self.usable_points(mirror).filter(|point| point.is_received);
+        // Damaged ones count too. One lost page must not delete the old points of all members.
+        let received = mirror.history().filter(|point| point.is_received);
         let kept = mirror.settings().calendar().kept(received.map(|point| point.arrived_unix_ms));
         let expired = mirror.points.iter().enumerate().filter(|(index, point)| {
             is_expired(mirror, *index, unix_ms, bases) && !kept.contains(&point.arrived_unix_ms)

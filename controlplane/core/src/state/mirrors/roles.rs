@@ -77,6 +77,9 @@ impl ClusterState {
             MirrorRole::Primary => {
                 self.check_no_guests(&edit.mirror)?;
                 self.add_covered(edit)?;
+                if self.keeps_whole() {
+                    self.check_no_guests(&edit.mirror)?;
+                }
                 self.check_may_send(&edit.mirror).and_then(|()| self.check_size(edit))?;
                 self.stop_clients(edit);
                 edit.mirror.set_role(MirrorRole::Demoted);

@@ -35,6 +35,12 @@ impl ClusterState {
         else {
             return Ok(());
         };
+        if self.keeps_whole()
+            && edit.mirror.points.is_empty()
+            && let Some(problem) = self.taken_names(&edit.mirror, content.items.iter(), "")
+        {
+            return Err(refused(&edit.mirror, problem));
+        }
         let base = self.common_point(&edit.mirror).cloned();
         for item in &content.items {
             self.admit_item(edit, item)?;

@@ -5,12 +5,16 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::map::Volume;
 use xsan_formats::proto::command::RecordDamage;
-use xsan_formats::proto::mirror_command::{Add, Step};
-use xsan_formats::proto::{GroupDamage, LostPages, MirrorSelection, MirrorSettingsChange, NamePatterns};
+use xsan_formats::proto::mirror_command::{Add, Create, Step};
+use xsan_formats::proto::{
+    GroupDamage, Hold, LostPages, MirrorCommand, MirrorSelection, MirrorSettingsChange, NamePatterns,
+};
 
 use super::{HOUR_MS, Pair};
 use crate::sample;
-use crate::state::command::{CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume};
+use crate::state::command::{
+    CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume, ServePool, TakeHold,
+};
 
 fn prefix(text: &str) -> MirrorSelection {
     let patterns = Some(NamePatterns { prefixes: vec![text.into()], all: false });
@@ -112,6 +116,7 @@ fn a_prefix_follows_its_volumes_and_adopts_nothing_of_the_standby() {
         (vec!["red-3", "red-home", "red-1"], vec!["red-3", "red-home", "red-1"])
     );
     assert_eq!(pair.sites[1].mirror_exceptions(pair.mirror(1)), ["red-own"]);
+    assert_eq!(pair.sites[1].mirror_outsiders(pair.mirror(1)), ["volume red-own"]);
 }
 
 #[test]
@@ -174,4 +179,72 @@ fn a_calendar_keeps_the_first_point_of_each_day() {
     assert_eq!([keep(300), keep(3)].map(|change| pair.step(1, Step::Set(change)).is_some()), [true, false]);
     (0..9).for_each(|_| pair.send_point(12 * HOUR_MS));
     assert_eq!(pair.ages(1), [60, 36, 12, 0]);
+    pair.lose_page(1, "db");
+    (0..2).for_each(|_| pair.settle());
+    assert_eq!(pair.ages(1), [60, 36, 12, 0]);
+}
+
+#[test]
+fn a_volume_that_the_next_point_would_add_refuses_a_failover_and_can_be_left_out() {
+    let mut pair = Pair::new();
+    pair.add(prefix("web-"));
+    pair.settle();
+    pair.create(0, "web-9");
+    let hold = Some(Hold { guest: "web".into(), uuid: "web".into(), node: 1, run: 1, ..Hold::default() });
+    let hold = TakeHold { volume: pair.volume(0, "web-9").id.0, hold, ..TakeHold::default() };
+    assert_eq!(pair.apply(0, &Command::TakeHold(hold)), None);
+    assert!(pair.step(0, Step::Demote(false)).is_some());
+    pair.step(
+        0,
+        Step::Remove(MirrorSelection { volumes: vec!["web-9".into()], ..MirrorSelection::default() }),
+    );
+    assert_eq!((pair.step(0, Step::Demote(false)), pair.members(0)), (None, vec![]));
+}
+
+#[test]
+fn a_pattern_selects_the_files_of_a_pool_and_never_its_parent() {
+    let mut pair = Pair::new();
+    pair.create(0, "vms");
+    pair.apply(0, &Command::ServePool(ServePool { volume: pair.volume(0, "vms").id.0, pool: "vms".into() }));
+    pair.create(0, "vms/a");
+    sample::open(&mut pair.sites[0], "vms", 1);
+    pair.add(prefix("vms"));
+    pair.settle();
+    assert_eq!(
+        (pair.members(1), pair.sites[0].mirror_exceptions(pair.mirror(0))),
+        (vec!["vms/a"], vec!["vms".into()])
+    );
+    assert_eq!((pair.step(0, Step::Remove(prefix("vms"))), pair.members(0)), (None, vec!["vms/a"]));
+}
+
+#[test]
+fn the_patterns_of_two_mirrors_select_no_name_twice() {
+    let mut pair = Pair::new();
+    pair.add(MirrorSelection {
+        patterns: Some(NamePatterns { prefixes: vec![], all: true }),
+        ..Default::default()
+    });
+    let mut create = |id: u64, text: &str| {
+        let members = Some(Add { selection: Some(prefix(text)), ..Add::default() });
+        let step =
+            Some(Step::Create(Create { name: format!("m{id}"), peer: "b".into(), settings: None, members }));
+        pair.apply(0, &Command::ChangeMirror(Box::new(MirrorCommand { id, step, ..Default::default() })))
+    };
+    assert_eq!([create(1, "web-"), create(2, "web-x")], [None, Some(Code::MirrorRefused)]);
+    ["web-1", "mail-1"].into_iter().for_each(|name| pair.create(0, name));
+    pair.add(MirrorSelection::default());
+    assert!(pair.members(0).contains(&"mail-1") && !pair.members(0).contains(&"web-1"));
+}
+
+#[test]
+fn a_new_mirror_reports_all_taken_names_at_once() {
+    let mut pair = Pair::new();
+    pair.create(1, "db");
+    pair.apply(1, &sample::add_file_system("home", ""));
+    pair.settle();
+    let step = pair.sites[1].due_step(pair.mirror(1), pair.unix_ms, &[1]);
+    let command =
+        Command::ChangeMirror(Box::new(MirrorCommand { id: super::ID, step, ..Default::default() }));
+    let message = pair.sites[1].tried(&command).map(drop).expect_err("the names are taken").message;
+    assert!(message.contains("volume named db") && message.contains("file system named home"), "{message}");
 }
