@@ -36,7 +36,7 @@ declare -A SLICES=(
     [guest-nvme]=$(with_nodes guests::nvme::)
     [browser]=$(with_nodes page::daily_work::)
     [suites]=$(with_nodes files::public_suites s3::programs::)
-    [soaks]=$(with_nodes timed::mix:: sharing::random_calls)
+    [soaks]=$(with_nodes timed::mix:: sharing::random_calls mirrors::random_commands)
     [large]=$(with_nodes s3::large::)
 )
 SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]})"

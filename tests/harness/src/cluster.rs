@@ -501,6 +501,12 @@ impl Cluster {
         Ok(self.cli(&Vec::from_iter(line.split(' ')))?.succeeded()?.stdout)
     }
 
+    /// Repeats `run` until it succeeds.
+    pub fn run_in_the_end(&self, line: &str) -> Result<String> {
+        let look = || Ok(self.run(line).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done));
+        until(line, 4 * SETTLE_DEADLINE, look)
+    }
+
     /// Like `cli`, with `--json`. The command must succeed.
     pub fn cli_json(&self, arguments: &[&str]) -> Result<Value> {
         let answer = self.cli(&[&["--json"], arguments].concat())?.succeeded()?;

@@ -14,4 +14,5 @@ pub mod paced;
 pub mod promises;
 pub mod sharing;
 pub mod stamp;
+pub mod swarm;
 pub mod writer;

@@ -13,6 +13,7 @@ use xsan_tests::guests::hypervisor::Hypervisor;
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::load::nvme::{Controller, Identity, gateway};
+use xsan_tests::load::swarm;
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
@@ -42,8 +43,7 @@ fn refused(cluster: &Cluster, line: &str, code: Code, word: &str) {
 /// Repeats a command until it succeeds.
 #[track_caller]
 pub fn in_the_end(cluster: &Cluster, line: &str) -> String {
-    let look = || Ok(cluster.run(line).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done));
-    until(line, 4 * SETTLE_DEADLINE, look).unwrap()
+    cluster.run_in_the_end(line).unwrap()
 }
 
 #[track_caller]
@@ -311,4 +311,11 @@ fn a_silent_peer_delays_only_the_hosts_of_mirrored_volumes() {
     assert!(write(&mirrored).is_err(), "the peer may have taken the volume over");
     sites.link();
     wait_written(&mirrored);
+}
+
+#[test]
+fn random_commands_leave_every_good_copy_whole() {
+    let mut tally = swarm::Tally::new();
+    (1..=2).for_each(|seed| swarm::run(seed, 60, &mut tally).unwrap());
+    assert!(tally.values().filter(|[done, _]| *done > 0).count() >= 15, "{tally:?}");
 }

@@ -1,12 +1,10 @@
 //! Which nodes vote in Raft. Maintenance and removal count the votes, and not only replicas.
 
-use std::time::Duration;
-
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
-use xsan_tests::faults::flushes::SlowFlushes;
+use xsan_tests::faults::power::Freezable;
 
 /// Regression: the maintenance of the only voter was accepted, and all I/O stopped with that node.
 #[test]
@@ -82,11 +80,11 @@ fn votes_follow_the_operator_and_leave_dead_nodes() {
 
 /// Regression: `health` exited with 0, and `safe-to-stop` passed a node whose stop ended the quorum.
 #[test]
-fn a_voter_whose_log_hangs_does_not_count() {
-    let cluster = Cluster::start_small(3).unwrap();
-    wait_voters(&cluster, &[0, 1, 2]);
-    let control = cluster.node(2).child("xsan-control").unwrap();
-    let hang = SlowFlushes::of(control.pid, Duration::from_secs(600)).unwrap();
+fn a_voter_with_a_frozen_data_directory_does_not_count() {
+    let mut cluster = Cluster::prepare(NodeOptions::small()).unwrap();
+    let directory = Freezable::mount(&mut cluster, 2).unwrap();
+    cluster.add_nodes(3).unwrap();
+    let hang = directory.freeze().unwrap();
     cluster.run("policy create first").unwrap();
     cluster.wait_finding("NO_QUORUM_MARGIN", "cluster", true).unwrap();
     let answer = cluster.cli(&["node", "safe-to-stop", "node-002"]).unwrap();

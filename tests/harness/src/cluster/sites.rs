@@ -28,14 +28,24 @@ impl Sites {
         round_trip: Duration,
         rate: u64,
     ) -> Result<Self> {
-        let options = NodeOptions { security: Security::Secure, ..options };
+        Self::start_with(node_counts, [options.clone(), options], round_trip, rate)
+    }
+
+    /// Like `start`, with options for each site.
+    pub fn start_with(
+        node_counts: [usize; 2],
+        options: [NodeOptions; 2],
+        round_trip: Duration,
+        rate: u64,
+    ) -> Result<Self> {
+        let [first, second] = options.map(|options| NodeOptions { security: Security::Secure, ..options });
         let network = Network::switched(node_counts.iter().sum(), 1)?;
-        let start = |first, count: usize| {
-            let mut cluster = Cluster::prepare_in_turn(None, || Ok(network.behind(first)), options.clone())?;
+        let start = |first, count: usize, options| {
+            let mut cluster = Cluster::prepare_in_turn(None, || Ok(network.behind(first)), options)?;
             cluster.add_nodes(count)?;
             cluster.run(&format!("policy set default --replica-count {count}")).map(|_| cluster)
         };
-        let clusters = [start(0, node_counts[0])?, start(node_counts[0], node_counts[1])?];
+        let clusters = [start(0, node_counts[0], first)?, start(node_counts[0], node_counts[1], second)?];
         let sites = Self { clusters, cable: Link { rate: Some(rate), ..Link::slow(round_trip / 2) } };
         sites.link();
         let token = sites.clusters[0].cli_json(&["peer", "token", NAMES[1]])?;

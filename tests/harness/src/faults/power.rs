@@ -8,6 +8,7 @@
 //! Needs root. `rounds` repeats this under a load.
 
 mod disk;
+mod freeze;
 mod mounts;
 pub mod rounds;
 
@@ -24,6 +25,7 @@ use crate::support::process::Handle;
 use crate::support::random::Random;
 use crate::support::tools::run;
 use crate::support::wait::{Look, until};
+pub use freeze::Freezable;
 
 /// Only written pages take memory.
 const DISK_BYTES: u64 = 4 << 30;

@@ -18,6 +18,7 @@ mod faults;
 mod files;
 mod network;
 mod power;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -89,6 +90,9 @@ struct Arguments {
     /// Instead, compare random calls through two mounts with a local directory, under kills and pauses (needs root)
     #[arg(long, conflicts_with_all = ["interval", "all", "power", "network", "saturate"])]
     files: bool,
+    /// Instead, run random commands and faults on two sites, and compare all their copies with a model (needs root)
+    #[arg(long, conflicts_with_all = ["interval", "all", "power", "network", "saturate", "files"])]
+    sites: bool,
 }
 
 /// Results of all faults of one kind.
@@ -120,13 +124,14 @@ fn main() -> ExitCode {
         (_, Some(words)) => network::matrix(words, arguments.jobs),
         _ if arguments.saturate => network::saturate(Duration::from_secs_f64(60.0 * arguments.minutes)),
         _ if arguments.files => files::soak(Duration::from_secs_f64(60.0 * arguments.minutes), seed),
+        _ if arguments.sites => sites::soak(Duration::from_secs_f64(60.0 * arguments.minutes), seed),
         _ => soak(&arguments, seed),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("the soak failed: {error:#}");
-            if arguments.network.is_some() || arguments.saturate || arguments.files {
+            if arguments.network.is_some() || arguments.saturate || arguments.files || arguments.sites {
                 return ExitCode::FAILURE;
             } else if let Some(count) = arguments.power {
                 let control = if arguments.ignore_flushes { " --ignore-flushes" } else { "" };

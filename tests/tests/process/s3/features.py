@@ -161,6 +161,22 @@ class Features(OwnBuckets):
         cli("webhook", "delete", "hook")
         configure(rule | {"Id": "edited"})
 
+    def test_an_event_that_its_webhook_refuses_blocks_no_other(self):
+        def answer(request):
+            key = json.loads(request.rfile.read(int(request.headers["Content-Length"])))["Records"][0]["s3"]["object"]["key"]
+            if key != "poison":
+                taken.add(key)
+            request.send_response(400 if key == "poison" else 200)
+            request.end_headers()
+
+        taken = set()
+        rule = {"QueueArn": cli("webhook", "set", "picky", serve(self, answer))["arn"], "Events": ["s3:ObjectCreated:*"]}
+        s3.put_bucket_notification_configuration(Bucket=self.bucket, NotificationConfiguration={"QueueConfigurations": [rule]})
+        for key in ["poison", "b", "c"]:
+            s3.put_object(Bucket=self.bucket, Key=key)
+        self.until(lambda: taken == {"b", "c"} and "poison" in try_cli("events").stdout, taken)
+        cli("webhook", "delete", "picky")
+
     def test_sync_from_another_server(self):
         def sync(*options):
             environment = os.environ | {"AWS_ACCESS_KEY_ID": "old-id", "AWS_SECRET_ACCESS_KEY": "old+secret/1"}

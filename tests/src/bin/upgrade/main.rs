@@ -4,8 +4,11 @@
 //! One node returns to the earlier release for a while.
 //! At the end the cluster is secured and its authority is replaced, each with a kill in the middle.
 //! A second cluster has 33 stores, so that its pool gets more groups after the upgrade.
+//! With `--sites`, it runs a mirror with a site of the earlier release at either end.
 //! Clients write, read and flush through all gateways, and verify every answer.
 //! Any error, lost write or unexpected refusal ends the run.
+
+mod sites;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -42,6 +45,9 @@ struct Arguments {
     /// Only record a data directory of that release into this file, for tests of later releases
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
+    /// Only run the mirrors between both releases (needs root, and 0.4.0 or later)
+    #[arg(long, conflicts_with = "record")]
+    sites: bool,
 }
 
 fn main() -> ExitCode {
@@ -49,6 +55,7 @@ fn main() -> ExitCode {
     let started = Instant::now();
     let result = match arguments.record {
         Some(archive) => released::record(arguments.from, &archive),
+        None if arguments.sites => (0..2).try_for_each(|site| sites::mirror(&arguments.from, site)),
         None => {
             let start = |options| Upgrade::start(arguments.from.clone(), options, started);
             let large = NodeOptions { stores: 11, ..NodeOptions::small() };
