@@ -9,6 +9,7 @@ use crate::cluster::network::Network;
 use crate::cluster::node::{NodeOptions, Security};
 use crate::cluster::{Cluster, RESYNC_DEADLINE};
 use crate::faults::switch::{Link, Ports};
+use crate::load::nbd::{Client, NbdError};
 use crate::support::wait::{Look, until};
 
 /// The name of each site at the other one.
@@ -77,6 +78,21 @@ impl Sites {
     /// The bytes of all packets between the sites so far.
     pub fn cable_bytes(&self) -> u64 {
         self.clusters[0].switch().counts().cable_bytes
+    }
+
+    /// Lets this process open a volume after a failover, as the manual says.
+    ///
+    /// A client's record outlasts its close by a moment. A failover in that moment makes the client outdated.
+    pub fn take_over_if_refused(&self, site: usize, volume: &str) -> Result<()> {
+        const REFUSED_BY_POLICY: u32 = 0x8000_0002;
+        let cluster = &self.clusters[site];
+        if let Err(NbdError::Refused(REFUSED_BY_POLICY)) =
+            Client::connect(cluster.gateway(0), volume, RESYNC_DEADLINE)
+        {
+            println!("{volume} refuses this process at {}, and is taken over", NAMES[site]);
+            cluster.run(&format!("volume takeover {volume} --yes"))?;
+        }
+        Ok(())
     }
 
     /// Waits until `mirror status` at a site fulfils a condition, and returns it.

@@ -146,6 +146,7 @@ impl Swarm {
             self.content.volumes.keys()
         );
         for (name, volume) in &self.content.volumes {
+            self.sites.take_over_if_refused(self.primary, name)?;
             compare(self.here(), name, &volume.bytes)?;
         }
         self.content.others.iter().try_for_each(|(name, bytes)| compare_other(self.here(), name, bytes))
@@ -159,7 +160,11 @@ fn attempt(cluster: &Cluster, line: &str) -> Result<bool> {
         if answer.exit_code == Some(0) {
             return Ok(true);
         } else if answer.refused_with(&PASSING, &[]).is_err() {
-            ensure!(answer.exit_code == Some(1) && answer.stderr.contains("error "), "{answer:?}");
+            ensure!(
+                answer.exit_code == Some(1)
+                    && format!("{}{}", answer.stdout, answer.stderr).contains("error "),
+                "{answer:?}"
+            );
             break;
         }
         sleep(Duration::from_millis(200));

@@ -91,6 +91,7 @@ impl Pair {
             (&self.sites.clusters[site], &self.sites.clusters[1 - site], self.round);
         cluster.run_in_the_end(&format!("mirror promote all{options}"))?;
         for (name, content) in &self.volumes {
+            self.sites.take_over_if_refused(site, name)?;
             ensure!(cluster.content(0, name, SIZE)? == *content, "{name} differs at {}", NAMES[site]);
         }
         for start in ["file get home:", "object get photos"] {

@@ -76,7 +76,8 @@ impl Swarm {
         let listed = json(cluster, &format!("backup list {}", repository(cluster)))?;
         ensure!(list(&listed["points"]).iter().all(|point| point["restorable"] == true), "{listed}");
         let name = |point: &Value| (text(&point["volume"]).to_owned(), text(&point["point"]).to_owned());
-        Ok(list(&listed["points"]).iter().map(name).collect())
+        // The parent of a pool without files is saved itself.
+        Ok(list(&listed["points"]).iter().filter(|point| point["volume"] != "datastore").map(name).collect())
     }
 
     /// All new points have the present content.
@@ -173,6 +174,7 @@ impl Swarm {
         let cluster = &mut self.sites.clusters[site];
         cluster.kill_all().and_then(|()| cluster.restart(0))?;
         cluster.wait_healthy(RESYNC_DEADLINE)?;
+        self.check_primary()?;
         self.sync()
     }
 
