@@ -28,7 +28,7 @@ pub enum SnapshotCommand {
         /// Name of the volume, @ and the name of the snapshot
         #[arg(required_unless_present = "name", conflicts_with_all = ["name", "Patterns"], value_name = "VOLUME@SNAPSHOT")]
         names: Vec<String>,
-        /// The name of the snapshots of all that --pool, --prefix or --all select
+        /// The name of the snapshots of the volumes that --pool, --prefix or --all select
         #[arg(long, value_name = "SNAPSHOT", requires = "Patterns")]
         name: Option<String>,
         #[command(flatten)]

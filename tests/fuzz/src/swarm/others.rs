@@ -181,7 +181,7 @@ fn of_group(own: &mut History) -> Option<Command> {
     })
 }
 
-/// The next step in the life of one snapshot. A history draws these too rarely in their order.
+/// Takes, opens or closes one snapshot. A history draws these too rarely in their order.
 fn of_file_snapshot(own: &mut History) -> Option<Command> {
     let new = NewFileSnapshot { name: "home@u".into(), request: own.random(), ..Default::default() };
     own.state.catalog().file_system("home")?;

@@ -3,7 +3,7 @@
 //! Started by `tools/upgrade`, which builds both releases.
 //! One node returns to the earlier release for a while.
 //! At the end the cluster is secured and its authority is replaced, each with a kill in the middle.
-//! A second cluster has 33 stores, so that its pool gets more groups after the upgrade.
+//! A second cluster has 33 stores, so that a pool from before 0.4.0 gets more groups after the upgrade.
 //! With `--sites`, it runs a mirror with a site of the earlier release at either end.
 //! Clients write, read and flush through all gateways, and verify every answer.
 //! Any error, lost write or unexpected refusal ends the run.
@@ -144,6 +144,11 @@ impl Upgrade {
     fn grow(mut self) -> Result<()> {
         (0..NODES).try_for_each(|index| self.restart(index, Release::New))?;
         self.cluster.run("cluster upgrade finish")?;
+        if self.cluster.control().map()?.groups.len() == 1024 {
+            self.wait_operations()?;
+            self.say("the earlier release has given the pool 1024 groups already");
+            return self.verify();
+        }
         self.cluster.wait_finding("GROUP_COUNT_CHANGE", "needs 1024 groups in place of 256", true)?;
         self.writers.iter().for_each(Writer::reset_stall);
         self.cluster.run("cluster set group-count-delay 1s")?;

@@ -1,4 +1,4 @@
-//! What the state knows about groups beside the map: their takeovers, their scrubs, and their lost pages.
+//! The records of groups beside the map: their takeovers, their scrubs, and their lost pages.
 //!
 //! Changed by the commands in `group`, `scrub` and `losses`.
 //!

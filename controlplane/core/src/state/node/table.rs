@@ -1,4 +1,4 @@
-//! What the state knows about nodes beside the map: votes, maintenance, departures, damage and recoveries.
+//! The records of nodes beside the map: votes, maintenance, departures, damage and recoveries.
 //!
 //! Changed by the commands in `node`, `maintenance` and `recovery`. Knows no group's members and no volume.
 //!

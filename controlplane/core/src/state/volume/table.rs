@@ -1,4 +1,4 @@
-//! What the state knows about volumes and snapshots beside the map.
+//! The records of volumes and snapshots beside the map.
 //!
 //! Invariants
 //! - Exactly the volumes of the map have a record.
