@@ -45,6 +45,14 @@ pub async fn delete(monitor: &Monitor, options: DeleteOptions) -> Result<Vec<Poi
                 "the file of {name} is damaged; if you repair it, it may need these points"
             ));
         }
+        for overlay in BTreeSet::from_iter(doomed.iter().flat_map(|point| &point.ties.needed_by)) {
+            let theirs = Catalog::read(&repository, Some(overlay))?;
+            let needed = doomed.iter().filter(|point| point.ties.needed_by.contains(overlay));
+            for point in needed.filter(|point| theirs.has(overlay, &point.id)) {
+                let (name, id) = (point.name(), &point.id);
+                monitor.warn(format_args!("{overlay}@{id} is an overlay, and is useless without {name}"));
+            }
+        }
         if !options.is_dry {
             for point in &doomed {
                 // A restore or a backup may have begun meanwhile.

@@ -49,6 +49,8 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
         (names(&saved), &saved[0]["backing"]),
         (vec!["images/app.snap", "images/app.img"], &"images/app.img".into())
     );
+    let plan = repository.run_under(&[], &cluster, "delete images/app.img --dry-run");
+    assert!(plan.stderr.contains("images/app.snap@") && plan.stderr.contains("useless without"), "{plan:?}");
     assert_eq!(
         names(&run("create parent")),
         ["images/app.img", "images/app.snap", "images/sibling", "images/other.img"]
