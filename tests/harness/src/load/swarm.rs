@@ -1,6 +1,6 @@
 //! Two real sites with a mirror and backups, under a random subset of commands and faults.
 //!
-//! A model has the bytes that users have written. Whatever a site calls good is restored or promoted, and compared with it.
+//! A model has the bytes that users have written. Each good copy is restored or promoted, and compared with it.
 //! A command may be refused, and then the model stays. `xsan_fuzz::swarm` draws all commands, but has no data.
 //!
 //! - `users` has the commands at the primary, and `copies` those of backups and of the mirror.

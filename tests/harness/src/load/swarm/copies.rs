@@ -1,4 +1,4 @@
-//! Backups, points, failovers and faults. Each action compares what it has copied with the model.
+//! Backups, points, failovers and faults. Each action compares its copies with the model.
 
 use std::thread::sleep;
 use std::time::Duration;
