@@ -41,10 +41,31 @@ find_cargo() {
 }
 find_cargo
 
-# The directory may belong to root after a run with sudo.
-if [ -e "$root/target" ] && [ ! -w "$root/target" ]; then
-    fail "$root/target cannot be written; if a run with sudo created it: sudo chown -R $(id -un) $root/target"
-fi
+# Makes a directory that this user can write. It may belong to root after a run with sudo.
+need_directory() {
+    mkdir -p "$1" 2>/dev/null || fail "the directory $1 cannot be made${2:+; $2}"
+    [ -w "$1" ] || fail "$1 cannot be written; if a run with sudo created it: sudo chown -R $(id -un) $(printf %q "$1")${2:+; or $2}"
+}
+
+# Makes a new work directory, and sets `work`. The arguments: the start of its name, and the GiB that the run needs.
+make_work_directory() {
+    local other="set XSAN_WORK_DIR to another directory" mark free_mib lock
+    need_directory "$base" "$other"
+    # A run holds the lock of its mark while it lives. After a SIGKILL, only the mark is left.
+    for mark in "$base"/*/.xsan-run; do
+        if [ -O "$mark" ] && flock -n "$mark" true; then rm -rf --one-file-system "${mark%/*}"; fi
+    done
+    free_mib=$(df --output=avail -m "$base" | tail -n 1)
+    [ "$free_mib" -ge $(($2 << 10)) ] || fail "this run needs $2 GiB, but $base has $((free_mib)) MiB; free space, or $other"
+    work=$(mktemp -d "$base/$1-XXXX")
+    if [ -n "${XSAN_KEEP:-}" ]; then return; fi
+    exec {lock}>"$work/.lock"
+    flock "$lock"
+    mv "$work/.lock" "$work/.xsan-run"
+}
+
+# Runs a program in place of this subshell. It ends with the script, also after a SIGKILL.
+exec_as_child() { exec setpriv --pdeathsig TERM "$@"; }
 
 check_work_path() {
     local LC_ALL=C path=$1
@@ -87,6 +108,7 @@ prefer_whole_builds() {
 # Builds the named programs as the tests do, so that those compile none of them again.
 # With any example among its targets, cargo gives all dependencies the features that they have in tests.
 build_for_tests() {
+    need_directory "$root/target"
     "$root/tools/setup"
     prefer_whole_builds
     echo "building XSAN (the first time takes a quarter of an hour on two slow cores)"
@@ -97,6 +119,7 @@ build_for_tests() {
 # Simulator and fuzzer are left out, because they would enable the data plane's feature `testing`.
 build_release() {
     check_machine "$1"
+    need_directory "$root/target"
     "$root/tools/setup"
     echo "building XSAN (release; the first time takes some minutes)"
     (cd "$root" && cargo build --release --quiet "${WORKSPACE[@]}" --exclude=xsan-{sim,objects-sim,fuzz} \
@@ -146,6 +169,11 @@ print_usage() {
     sed -n '2,/^set /{/^#/s/^# \{0,1\}//p}' "$0"
 }
 
+refuse_option() {
+    echo "${0##*/}: cannot use the option $1; --help lists all" >&2
+    exit 2
+}
+
 # Prints the help and exits if an argument asks for it. Scripts call this before they build anything.
 help_if_asked() {
     if [[ " $* " == *" --help "* || " $* " == *" -h "* ]]; then
@@ -155,18 +183,18 @@ help_if_asked() {
 }
 
 # Runs a program, given by its path in target/, in a new work directory. That is removed unless the program fails.
+# `work_gib` is the space that it needs, if that is known.
 # The program's nodes end with it, so nothing else needs to be stopped.
 run_in_work_directory() {
     local path=$1 status=0
     shift
-    mkdir -p "$base"
-    work=$(mktemp -d "$base/${path#*/xsan-}-XXXX")
+    make_work_directory "${path#*/xsan-}" "${work_gib:-0}"
     # libvirt runs QEMU as a user of its own, which has to reach the sockets.
     chmod 711 "$work"
     trap 'clean_up $?' EXIT
     trap 'exit 130' INT
     trap 'exit 143' TERM
-    XSAN_KEEP=caller XSAN_WORK_DIR=$work "$root/target/$path" "$@" &
+    XSAN_KEEP=caller XSAN_WORK_DIR=$work exec_as_child "$root/target/$path" "$@" &
     program=$!
     wait "$program" || status=$?
     program=
@@ -179,6 +207,7 @@ clean_up() {
         kill "$program" 2>/dev/null || true
         wait "$program" 2>/dev/null || true
     fi
+    rm -f "$work/.xsan-run"
     if [ -n "${XSAN_KEEP:-}" ]; then
         echo "kept: $work"
     elif [ "$status" -eq 0 ] || [ "$status" -eq 130 ] || [ "$status" -eq 143 ]; then

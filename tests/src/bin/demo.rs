@@ -34,8 +34,6 @@ const BUCKET: &str = "backups";
 const OBJECT: &str = "backups/image.qcow2";
 /// The directory of the certificates for QEMU.
 const KEYS: &str = "keys";
-/// The tree of files.
-const TREE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 
 /// Index of the node whose gateway the clients use. It survives the whole demo.
 const GATEWAY: usize = 0;
@@ -45,13 +43,16 @@ const SECOND_VICTIM: usize = 1;
 /// Shows that three nodes keep a disk image, objects and files while two of them die, one after the other
 #[derive(Parser)]
 #[command(name = "xsan-demo")]
-struct Arguments {}
+struct Arguments {
+    /// The directory whose files the demo stores
+    #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs"))]
+    tree: String,
+}
 
 fn main() -> ExitCode {
-    // There are no options, but `--help` must not run the demo.
-    Arguments::parse();
+    let arguments = Arguments::parse();
     let mut demo = Demo { started: Instant::now(), verified_bytes: 0 };
-    match demo.run() {
+    match demo.run(&arguments.tree) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("\nthe demo failed after {:.1} s: {error:#}", demo.started.elapsed().as_secs_f64());
@@ -70,7 +71,9 @@ impl Demo {
         println!("{:6.1} s  {}", self.started.elapsed().as_secs_f64(), line.as_ref());
     }
 
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self, tree: &str) -> Result<()> {
+        let tree =
+            std::fs::canonicalize(tree).with_context(|| format!("directory {tree}"))?.display().to_string();
         self.say("three nodes found a secure cluster, each with a device of its own (a file of 1 GiB)");
         let options = NodeOptions {
             file_size: "1GiB".to_owned(),
@@ -102,7 +105,6 @@ impl Demo {
         self.show(&cluster, &["user", "export", "admin", "--qemu", &keys])?;
         self.show(&cluster, &["policy", "create", "three", "--replica-count", "3"])?;
         self.show(&cluster, &["fs", "create", "home", "--policy", "three"])?;
-        let tree = std::fs::canonicalize(TREE)?.display().to_string();
         self.show(&cluster, &["file", "put", "-r", &tree, "home:/before"])?;
         self.show(&cluster, &["fs", "snapshot", "create", "home@first"])?;
 
@@ -141,7 +143,9 @@ impl Demo {
         let load = Load::start(&job, &cluster.directory().join("fio.json"))?;
         let pages = WRITER_FIRST_PAGE..WRITER_FIRST_PAGE + WRITER_PAGES;
         let writer = Writer::start(Work::new(vec![cluster.gateway(GATEWAY)], VOLUME, pages, WRITER_SEED))?;
-        writer.wait_operations(500, SETTLE_DEADLINE)?;
+        // A busy host is slow, so the time limit is for each step of progress.
+        let wait_for_writes = || (0..50).try_for_each(|_| writer.wait_operations(10, SETTLE_DEADLINE));
+        wait_for_writes()?;
 
         let victim = cluster.node(FIRST_VICTIM).name.clone();
         self.say(format!("{victim} is killed: SIGKILL to all of its processes"));
@@ -150,7 +154,7 @@ impl Demo {
             status.groups.is_some_and(|groups| groups.degraded == groups.total && groups.inactive == 0)
         })?;
         self.say("  every group continues with two replicas");
-        writer.wait_operations(500, SETTLE_DEADLINE)?;
+        wait_for_writes()?;
         self.verify_image(cluster, image, SECOND_VICTIM)?;
 
         let outcome = load.finish(FIO_TIME * 8)?;
@@ -271,8 +275,8 @@ fn read_back(cluster: &Cluster, gateway: usize, into: &Path) -> Result<()> {
         address.port()
     );
     let into = into.display().to_string();
-    let keys =
-        format!("tls-creds-x509,id=keys,endpoint=client,dir={}", cluster.directory().join(KEYS).display());
+    let directory = cluster.directory().join(KEYS).display().to_string().replace(',', ",,");
+    let keys = format!("tls-creds-x509,id=keys,endpoint=client,dir={directory}");
     run("qemu-img", ["convert", "--object", &keys, "--image-opts", &source, "-O", "raw", &into])?;
     Ok(())
 }

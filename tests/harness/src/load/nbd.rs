@@ -75,7 +75,16 @@ impl Gateway {
     pub fn uri(&self, export: &str) -> String {
         match self {
             Self::Tcp(_) => format!("nbd://{self}/{export}"),
-            Self::Socket(_) => format!("nbd+unix:///{export}?socket={self}"),
+            Self::Socket(_) => {
+                let escape = |byte: u8| match byte.is_ascii_alphanumeric() || b"/.-_".contains(&byte) {
+                    true => char::from(byte).to_string(),
+                    false => format!("%{byte:02X}"),
+                };
+                format!(
+                    "nbd+unix:///{export}?socket={}",
+                    String::from_iter(self.to_string().bytes().map(escape))
+                )
+            }
         }
     }
 
