@@ -34,7 +34,7 @@ pub struct Listing {
 pub struct PointState {
     pub point: PointInfo,
     pub is_restorable: bool,
-    /// The volumes of its backup that do not have this point.
+    /// The volumes of its backup that do not have this point, and its backing files whose point is broken.
     pub lacks: Vec<String>,
 }
 
@@ -65,16 +65,21 @@ fn read(
     let repository = Repository::open(monitor, place)?;
     let volume = volume.map(|volume| source::saved(&repository, volume)).transpose()?;
     let catalog = match &volume {
-        Some(volume) => Catalog::read_volumes(&repository, std::slice::from_ref(volume))?,
+        Some(volume) => read_with_backing_files(&repository, volume)?,
         None => Catalog::read(&repository, None)?,
     };
+    let is_asked = |point: &&Point| volume.as_ref().is_none_or(|volume| *volume == point.volume);
+    let below = catalog.points.iter().filter(is_asked).flat_map(|point| backing_points(&catalog, point));
+    let below = below.filter_map(|point| catalog.chain(point).ok()).flatten();
+    let below = BTreeSet::from_iter(below.map(|point| (&point.volume, &point.id)));
+    let is_needed = |point: &&Point| is_asked(point) || below.contains(&(&point.volume, &point.id));
     if reads_all && catalog.points.is_empty() && catalog.damaged.is_empty() {
         return Err(repository.error(RepositoryError::NothingToVerify));
     }
     let damaged = |file: &String| repository.damaged(Damage::File { file: file.clone() });
     let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));
     let (mut broken, mut deleted) = (BTreeSet::new(), BTreeSet::new());
-    for point in catalog.points.iter().filter(|_| reads_all) {
+    for point in catalog.points.iter().filter(|point| reads_all && is_needed(point)) {
         match verify_point(point, &repository) {
             // `--keep` of another command has deleted it meanwhile.
             Err(_) if !exists(&repository, &point.volume, &point.id)? => {
@@ -91,7 +96,9 @@ fn read(
             monitor.warn(format_args!("the next backup will not know this result: {cause}"));
         }
     }
-    if !deleted.is_empty() && deleted.len() == catalog.points.len() {
+    if !deleted.is_empty()
+        && catalog.points.iter().filter(is_asked).all(|one| deleted.contains(&(&one.volume, &one.id)))
+    {
         return Err(repository.error(RepositoryError::DeletedMeanwhile));
     }
     let sealed = catalog.points.iter().filter(|point| reads_all && point.seal.is_some());
@@ -112,14 +119,22 @@ fn read(
     }
     // A point that builds on a deleted one is not whole.
     broken.extend(&deleted);
-    let state = |point: &Point| {
+    let is_restorable = |point: &Point| {
         let chain = if reads_all { catalog.chain(point).ok() } else { catalog.whole_chain(point) };
-        let is_restorable =
-            chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))));
-        let lacks = catalog.lacks(point).into_iter().map(str::to_owned).collect();
-        PointState { point: PointInfo::of(point), is_restorable, lacks }
+        chain.is_some_and(|chain| chain.iter().all(|one| !broken.contains(&(&one.volume, &one.id))))
     };
-    let present = catalog.points.iter().filter(|point| !deleted.contains(&(&point.volume, &point.id)));
+    let state = |point: &Point| {
+        let mut lacks = Vec::from_iter(catalog.lacks(point).into_iter().map(str::to_owned));
+        // An overlay is useless unless each file below it can be restored.
+        for above in [point].into_iter().chain(backing_points(&catalog, point)) {
+            let is_saved = |base: &&String| above.volumes.contains(base) && !lacks.contains(base);
+            let is_lost = |base: &&String| !catalog.find(base, &above.id).is_some_and(is_restorable);
+            lacks.extend(above.backing.as_ref().filter(is_saved).filter(is_lost).cloned());
+        }
+        PointState { point: PointInfo::of(point), is_restorable: is_restorable(point), lacks }
+    };
+    let present =
+        catalog.points.iter().filter(is_asked).filter(|point| !deleted.contains(&(&point.volume, &point.id)));
     let points = Vec::from_iter(present.map(state));
     problems
         .extend(partial_points(monitor, &catalog, &points).into_iter().map(|error| repository.error(error)));
@@ -128,6 +143,27 @@ fn read(
     }
     let lost_count = points.iter().filter(|state| !state.is_restorable).count() + catalog.damaged.len();
     Ok(Listing { repository: repository.to_string(), points, problems, lost_count })
+}
+
+/// Reads the points of a volume, and those of the files that it builds on.
+fn read_with_backing_files(repository: &Repository, volume: &str) -> Result<Catalog, TransferError> {
+    let mut volumes = vec![volume.to_owned()];
+    loop {
+        let catalog = Catalog::read_volumes(repository, &volumes)?;
+        let bases = catalog.points.iter().filter_map(|point| point.backing.clone());
+        let new = BTreeSet::from_iter(bases.filter(|base| !volumes.contains(base)));
+        if new.is_empty() {
+            return Ok(catalog);
+        }
+        volumes.extend(new);
+    }
+}
+
+/// The points of the same backup for the files below an overlay, from the top.
+fn backing_points<'a>(catalog: &'a Catalog, point: &'a Point) -> impl Iterator<Item = &'a Point> {
+    let below = |point: &&'a Point| catalog.find(point.backing.as_ref()?, &point.id);
+    // Files that name each other have no end.
+    std::iter::successors(below(&point), below).take(point.volumes.len())
 }
 
 /// Returns an error for each newest point that lacks a volume or a backing file, unless its backup may still be running.

@@ -30,7 +30,7 @@ fn names(points: &Value) -> Vec<&str> {
 #[test]
 fn files_are_saved_with_their_overlays_and_backing_files() {
     let cluster = cluster_with_pool(1);
-    let (repository, _) = Repository::directory(&cluster);
+    let (repository, directory) = Repository::directory(&cluster);
     let run = |line: &str| repository.run(&cluster, line);
     for file in ["images/app.img", "images/other.img"] {
         cluster.create_volume(file, "4MiB", 1).unwrap();
@@ -49,6 +49,28 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
         (names(&saved), &saved[0]["backing"]),
         (vec!["images/app.snap", "images/app.img"], &"images/app.img".into())
     );
+    // Regression: the overlay was called verified, although the data of its backing file was damaged.
+    let is_data = |file: &std::path::PathBuf| {
+        file.to_string_lossy().contains("app.img") && file.extension().is_some_and(|end| end == "000000")
+    };
+    let parts = Vec::from_iter(super::files(&directory).into_iter().filter(is_data));
+    let flip = || {
+        for part in &parts {
+            let mut bytes = std::fs::read(part).unwrap();
+            *bytes.last_mut().unwrap() ^= 1;
+            std::fs::write(part, bytes).unwrap();
+        }
+    };
+    flip();
+    let verified = repository.run_under(&[], &cluster, "verify images/app.snap");
+    assert_eq!(verified.exit_code, Some(1), "{verified:?}");
+    let listed = repository.run_under(&[], &cluster, "list images/app.snap");
+    assert!(
+        [&verified, &listed].iter().all(|one| one.stdout.contains("lacks images/app.img")),
+        "{verified:?} {listed:?}"
+    );
+    flip();
+    assert_eq!(names(&run("verify images/app.snap")["points"]).last(), Some(&"images/app.snap"));
     let plan = repository.run_under(&[], &cluster, "delete images/app.img --dry-run");
     assert!(plan.stderr.contains("images/app.snap@") && plan.stderr.contains("useless without"), "{plan:?}");
     assert_eq!(
