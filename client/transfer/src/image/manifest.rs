@@ -12,6 +12,8 @@ use super::sniff::has_ending;
 
 /// Programs spell their names in many ways, so the length of a checksum decides.
 static ALGORITHMS: [&Algorithm; 3] = [&SHA1_FOR_LEGACY_USE_ONLY, &SHA256, &SHA512];
+/// The lengths of MD5, SHA-1 and SHA-2.
+const CHECKSUM_BYTES: [usize; 6] = [16, 20, 28, 32, 48, 64];
 const MANIFEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The checksums of one archive.
@@ -50,7 +52,8 @@ fn parse_line(line: &str) -> Option<(&str, Vec<u8>)> {
     let file = file.trim_start_matches([' ', '*']).trim_start_matches("./");
     // An absolute path is one on the host that made the manifest.
     let file = if file.starts_with('/') { file.rsplit('/').next()? } else { file };
-    Some((file, hex_simd::decode_to_vec(checksum.trim()).ok()?))
+    let checksum = hex_simd::decode_to_vec(checksum.trim()).ok();
+    Some((file, checksum.or_else(|| tagged.map(|_| Vec::new()))?))
 }
 
 impl Checksums {
@@ -97,6 +100,9 @@ impl Checksums {
     /// Call it at the end of the archive.
     pub fn check(&self) -> io::Result<()> {
         let Some((member, digests)) = &self.disk else { return Ok(()) };
+        if self.of(member).any(|listed| !CHECKSUM_BYTES.contains(&listed.len())) {
+            return Err(io::Error::other(format!("the manifest has a malformed checksum for {member}")));
+        }
         let differs = |listed: &Vec<u8>| {
             digests.iter().map(Digest::as_ref).any(|found| found.len() == listed.len() && found != listed)
         };
@@ -113,6 +119,17 @@ mod tests {
 
     /// The SHA-1 of `abc`.
     const SUM: &str = "a9993e364706816aba3e25717850c26c9cd0d89d";
+
+    #[test]
+    fn a_malformed_checksum_refuses_the_disk() {
+        for checksum in [&SUM[1..], &SUM[2..], "none"] {
+            let mut checksums = Checksums::new("a.ova");
+            checksums.read_manifest("a.mf", format!("SHA1(a.vmdk)= {checksum}").as_bytes()).unwrap();
+            let hashed = checksums.begin("a.vmdk", &b"abc"[..]);
+            checksums.end_disk("a.vmdk", hashed).unwrap();
+            assert!(checksums.check().is_err(), "{checksum}");
+        }
+    }
 
     #[test]
     fn manifests_are_read_as_programs_write_them() {
