@@ -209,7 +209,18 @@ impl ControlClient {
 
     /// For a call whose effect depends on its request.
     async fn call_as<C: Call>(&self, effect: Effect, request: C::Request) -> Result<C::Reply, ClientError> {
-        Ok(self.send(effect, AnyRequest::of::<C>(&request)).await?.of::<C>())
+        // Scripts take these answers for "healthy", "safe to stop", "created" and "copied".
+        let has_content = [
+            calls::ClusterStatus::PATH,
+            calls::PlanStop::PATH,
+            calls::CreateVolume::PATH,
+            calls::CheckNetwork::PATH,
+            calls::ChangeMirror::PATH,
+        ]
+        .contains(&C::PATH);
+        let request =
+            if has_content { AnyRequest::with_content::<C>(&request) } else { AnyRequest::of::<C>(&request) };
+        Ok(self.send(effect, request).await?.of::<C>())
     }
 
     /// Tries one node after the other until one answers, a refusal is final, or the deadline has passed.

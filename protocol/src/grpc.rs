@@ -143,6 +143,15 @@ impl AnyRequest {
         Self { path: C::PATH, bytes: C::encode_request(request), decode }
     }
 
+    /// Like `of`, for a call whose reply always has content. An empty one would decode as a success.
+    pub fn with_content<C: Call>(request: &C::Request) -> Self {
+        let decode = |bytes: Bytes| match bytes.is_empty() {
+            true => Err(Status::unimplemented("its answer is empty")),
+            false => Ok(AnyReply(Box::new(C::decode_reply(bytes)?))),
+        };
+        Self { decode, ..Self::of::<C>(request) }
+    }
+
     /// Makes one attempt.
     pub fn send(&self, channel: Channel) -> Boxed<'_, Result<AnyReply, Status>> {
         self.send_with(channel, Request::new(()))

@@ -58,7 +58,7 @@ impl Node {
 }
 
 macro_rules! service {
-    ($($method:ident($request:ident) -> $reply:ident;)*) => {
+    ($($method:ident($request:ident) -> $reply:ident $({ $field:ident })?;)*) => {
         #[tonic::async_trait]
         impl Cluster for Node {
             async fn get_map(&self, request: Request<proto::GetMapRequest>) -> Result<Response<proto::ClusterMap>, Status> {
@@ -71,16 +71,18 @@ macro_rules! service {
             }
 
             $(async fn $method(&self, _: Request<proto::$request>) -> Result<Response<proto::$reply>, Status> {
-                self.next(proto::$reply::default()).await
+                let good = proto::$reply::default();
+                $(let good = proto::$reply { $field: "a".into(), ..good };)?
+                self.next(good).await
             })*
         }
     };
 }
 
 service! {
-    cluster_status(ClusterStatusRequest) -> ClusterStatusReply;
+    cluster_status(ClusterStatusRequest) -> ClusterStatusReply { cluster_id };
     get_node(GetNodeRequest) -> NodeStatus;
-    create_volume(CreateVolumeRequest) -> Volume;
+    create_volume(CreateVolumeRequest) -> Volume { name };
     list_volumes(ListVolumesRequest) -> ListVolumesReply;
     get_volume(GetVolumeRequest) -> VolumeStatus;
     resize_volume(ResizeVolumeRequest) -> Volume;
@@ -88,6 +90,7 @@ service! {
     locate_block(LocateBlockRequest) -> LocateBlockReply;
     perf_stats(PerfStatsRequest) -> PerfStatsReply;
     set_maintenance(SetMaintenanceRequest) -> NodePlan;
+    plan_stop(PlanStopRequest) -> NodePlan;
 }
 
 async fn node(script: &[Answer]) -> (Address, Arc<AtomicUsize>) {
@@ -389,6 +392,9 @@ async fn a_repeatable_change_that_was_sent_stays_uncertain() {
 async fn another_service_is_not_mistaken_for_a_control_plane() {
     let (address, _) = node(&[Answer::Plain(tonic::Code::Unimplemented)]).await;
     let error = client(&[&address]).get_map().await.expect_err("no such method");
+    assert_eq!(error.code(), Code::Unsupported);
+    let (address, _) = node(&[Answer::Good]).await;
+    let error = client(&[&address]).plan_stop("node-001").await.expect_err("an empty plan has no refusal");
     assert_eq!(error.code(), Code::Unsupported);
 }
 
