@@ -16,6 +16,7 @@ use xsan_protocol::status::status;
 use xsan_rpc::Admission;
 
 use super::error::ApiError;
+use super::peers::link::PeerLink;
 use super::{joins, network, nodes};
 use crate::observe::{Context, fan_out, logs};
 
@@ -159,6 +160,16 @@ impl Raft for Internal {
         self.context.check_addressee(&request)?;
         let unreached = fan_out::local_unreached(&self.context, &request.get_ref().tries).await;
         Ok(Response::new(proto::LocalStatusReply { unreached, ..fan_out::local_status(&self.context) }))
+    }
+
+    async fn local_peer(
+        &self,
+        request: Request<proto::LocalPeerRequest>,
+    ) -> Result<Response<proto::ReadMirrorsReply>, Status> {
+        self.context.check_addressee(&request)?;
+        let (context, peer) = (self.context.clone(), request.into_inner().peer);
+        let read = async move { PeerLink::new(&context).read(context.handle.state().peer(&peer)?).await };
+        self.context.answer(read).await
     }
 
     async fn local_check_network(

@@ -32,7 +32,7 @@ macro_rules! questions {
 }
 questions! {
     GetMap LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays LocalFlush LocalUsage LocalAudit
-    LocalRoster LocalHistory LocalLogs LocalCheckNetwork DescribeFileSystem ListServices
+    LocalRoster LocalHistory LocalLogs LocalCheckNetwork LocalPeer DescribeFileSystem ListServices
 }
 
 /// The other processes of the cluster, as the handlers of the API reach them.

@@ -406,7 +406,7 @@ rules! {
         Node other: Vote PreVote AppendEntries InstallSnapshot TransferLeader LookUpMember Propose ProposeGroups
             ReportSlow ReportSpace LocalStatus LocalPerf LocalBlock LocalEvents LocalGuests LocalGuestStays
             LocalFlush LocalUsage LocalAudit LocalRoster LocalHistory LocalLogs LocalChangeDevice Introduce Rejoin
-            LocalCheckNetwork LocalQuotas;
+            LocalCheckNetwork LocalQuotas LocalPeer;
         NodeKey other: FetchRoster FetchAuthority GetBeatKey;
     }
     Objects {

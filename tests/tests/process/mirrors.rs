@@ -8,7 +8,7 @@ use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::sites::Sites;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
-use xsan_tests::faults::switch::Ports;
+use xsan_tests::faults::switch::{Link, Ports};
 use xsan_tests::guests::hypervisor::Hypervisor;
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
@@ -68,6 +68,19 @@ fn scatter(cluster: &Cluster, volume: &str, content: &mut [u8], seed: u64) {
         client.write(offset as u64, &content[offset..][..PAGE]).unwrap();
     }
     client.flush().unwrap();
+}
+
+/// Only the leader asked the peer. All mirrors failed, and the old primary never heard of a failover.
+#[test]
+fn a_mirror_goes_on_while_only_the_leader_is_cut_off_from_the_peer() {
+    let sites = start([2, 1]);
+    let [a, b] = &sites.clusters;
+    a.create_volume("db", "4MiB", 2).unwrap();
+    ok(a, "mirror create db db --to site-b --every 1h");
+    sites.sync(0, "db").unwrap();
+    a.switch().set_both(a.leader().unwrap(), 2, Link::CUT);
+    in_the_end(b, "mirror promote db");
+    sites.wait_mirror(0, "db", |status| status["role"] == "standby" && status["state"] == "ok").unwrap();
 }
 
 #[test]

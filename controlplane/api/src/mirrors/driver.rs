@@ -72,8 +72,14 @@ pub async fn run(context: &Context) {
 async fn keep_hearing(context: Context, peer: String) {
     let mut link = PeerLink::new(&context);
     loop {
-        if let Err(error) = hear(&context, &mut link, &peer, &mut context.handle.state()).await {
-            tracing::debug!("the mirrors with peer {peer} are not up to date: {error}");
+        let before = context.handle.state();
+        if let Ok(site) = before.peer(&peer) {
+            let answer = link.read_through_any(&context, site).await;
+            if let Err(error) =
+                record_answer(&context, &before, site, answer, &mut context.handle.state()).await
+            {
+                tracing::debug!("the mirrors with peer {peer} are not up to date: {error}");
+            }
         }
         let is_urgent = |mirror: &Mirror| {
             let is_failing_over = mirror.wants_promotion || mirror.role() == MirrorRole::Demoted;
@@ -99,14 +105,25 @@ pub async fn hear(
 ) -> Result<ReadMirrorsReply, ApiError> {
     let before = context.handle.state();
     let site = before.peer(peer)?;
-    let answer = link.read(site).await;
+    record_answer(context, &before, site, link.read(site).await, state).await
+}
+
+/// `before`: the state in which the peer was asked.
+async fn record_answer(
+    context: &Context,
+    before: &ClusterState,
+    site: &Site,
+    answer: Result<ReadMirrorsReply, ApiError>,
+    state: &mut Arc<ClusterState>,
+) -> Result<ReadMirrorsReply, ApiError> {
+    let peer = site.name.as_str();
     *state = context.handle.state();
     let mut problems = BTreeMap::new();
     if let Ok(reply) = &answer {
         if reply.nodes != site.nodes {
             let change = Change::SetPeerNodes(Site { nodes: reply.nodes.clone(), ..site.clone() });
             let command = xsan_control_runtime::security::command(change);
-            if !(*before).clone().apply(&command).1.is_empty() {
+            if !before.clone().apply(&command).1.is_empty() {
                 record(context, state, command).await?;
             }
         }

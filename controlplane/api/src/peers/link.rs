@@ -3,9 +3,11 @@
 //! Invariant: a node is called only after it has proved the key that the roster has for its address.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -13,12 +15,13 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::mirrors::bounded;
 use xsan_control_raft::trial::Real;
+use xsan_protocol::calls;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::peer_token::Entrance;
 use xsan_protocol::proto::{
-    DemoteMirrorRequest, GetAuthorityRequest, MirrorSummary, PairRequest, ReadMirrorsReply,
+    DemoteMirrorRequest, GetAuthorityRequest, LocalPeerRequest, MirrorSummary, PairRequest, ReadMirrorsReply,
     ReadMirrorsRequest, Site, SiteNode,
 };
 use xsan_rpc::Dialer;
@@ -34,6 +37,9 @@ const CHANGE_WAIT: Duration = Duration::from_secs(15);
 /// The next address is tried after this time, beside the earlier ones.
 const NEXT_ADDRESS: Duration = Duration::from_millis(100);
 const ADDRESSES_MAX: usize = 24;
+/// Without an answer after this time, so many other nodes of this site ask the peer too.
+const RELAY_DELAY: Duration = Duration::from_secs(1);
+const RELAYS_MAX: usize = 2;
 
 type Client = ClusterClient<Channel>;
 
@@ -144,6 +150,31 @@ impl PeerLink {
             return Ok(reply.into_inner());
         }
         self.search(site, |mut client| async move { client.read_mirrors(ReadMirrorsRequest {}).await }).await
+    }
+
+    /// Like `read`, but also through other nodes of this site. A firewall may cut off only this one.
+    pub async fn read_through_any(
+        &mut self,
+        context: &Context,
+        site: &Site,
+    ) -> Result<ReadMirrorsReply, ApiError> {
+        let relayed = async {
+            sleep(RELAY_DELAY).await;
+            let state = context.handle.state();
+            let mut others =
+                Vec::from_iter(state.map().nodes.values().filter(|node| node.id != context.handle.node()));
+            others.sort_by_cached_key(|_| xsan_common::host::random::number());
+            let request = || LocalPeerRequest { peer: site.name.clone() };
+            let ask = |node| context.nodes.ask_within::<calls::LocalPeer>(node, request(), ANSWER_WAIT);
+            let answers = FuturesUnordered::from_iter(others.into_iter().take(RELAYS_MAX).map(ask));
+            answers.filter_map(std::future::ready).next().await
+        };
+        match select(pin!(self.read(site)), pin!(relayed)).await {
+            Either::Left((Err(error), relayed)) => relayed.await.ok_or(error),
+            Either::Left((reply, _)) => reply,
+            Either::Right((Some(reply), _)) => Ok(reply),
+            Either::Right((None, own)) => own.await,
+        }
     }
 
     /// Checks that a worker on this node could reach one of the peer's `nodes`. Before their xsan-meta runs, they have no port.
