@@ -325,7 +325,7 @@ async fn verify(client: &ControlClient, name: &str, as_json: bool) -> Result<Sho
             Code::MirrorRefused,
             format!("mirror {name}"),
             &format!(
-                "mirror {name}: the comparison has failed, or a pause or failover has ended it; repeat it after the next point"
+                "mirror {name}: the comparison has failed, or a pause or failover has ended it; xsan-cli health names damaged points, or repeat it after the next point"
             ),
         )
     };

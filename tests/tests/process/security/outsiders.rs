@@ -250,6 +250,12 @@ fn a_viewer_gets_no_data_and_a_tenant_no_foreign_name() {
         assert!(!text_of(&result).contains(DATA), "{path} of {name}: {result:?}");
     }
 
+    let repository = cluster.directory().to_str().unwrap().to_owned() + "/backups";
+    fs::create_dir(&repository).unwrap();
+    let planned =
+        cluster.cli_as("viewer", &["backup", "create", NAME, "--repository", &repository, "--dry-run"]);
+    planned.unwrap().refused_with(&[xsan_protocol::error::Code::Denied], &[]).unwrap();
+
     // The answer does not show whether a foreign name exists.
     let absent = NAMES.map(|name| name.replace(NAME, "absent"));
     let others = call_all(&cluster, &tenant.dialer(), &absent.each_ref().map(String::as_str));

@@ -105,6 +105,7 @@ impl ClusterState {
 
     /// Adds what the pools and patterns select. An import must have ended first.
     pub(super) fn add_covered(&mut self, edit: &mut Edit) -> Result {
+        edit.mirror.own_files.retain(|id| self.map.volumes.contains_key(&VolumeId(*id)));
         let own = edit.mirror.own_files.iter().copied().map(VolumeId);
         let known = BTreeSet::from_iter(present_volumes(&edit.mirror).into_iter().chain(own));
         let files = edit.mirror.pools.iter().flat_map(|pool| self.pool_files(pool)).map(|file| file.id);

@@ -8,12 +8,14 @@ use xsan_formats::proto::command::RecordDamage;
 use xsan_formats::proto::mirror_command::{Add, Create, Step};
 use xsan_formats::proto::{
     GroupDamage, Hold, LostPages, MirrorCommand, MirrorSelection, MirrorSettingsChange, NamePatterns,
+    PolicyChange,
 };
 
 use super::{HOUR_MS, Pair};
 use crate::sample;
 use crate::state::command::{
-    CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume, ServePool, TakeHold,
+    CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume, ServePool, SetPolicy,
+    TakeHold,
 };
 
 fn prefix(text: &str) -> MirrorSelection {
@@ -117,6 +119,11 @@ fn a_prefix_follows_its_volumes_and_adopts_nothing_of_the_standby() {
     );
     assert_eq!(pair.sites[1].mirror_exceptions(pair.mirror(1)), ["red-own"]);
     assert_eq!(pair.sites[1].mirror_outsiders(pair.mirror(1)), ["volume red-own"]);
+
+    pair.apply(1, &Command::DeleteVolume(DeleteVolume { volume: pair.volume(1, "red-own").id.0 }));
+    pair.step(1, Step::AskForPoint(true));
+    pair.settle();
+    assert!(pair.mirror(1).own_files.is_empty(), "the record grows with deleted volumes");
 }
 
 #[test]
@@ -150,6 +157,22 @@ fn all_clones_of_one_transfer_share_one_layer_also_after_a_repair() {
     pair.lose_page(1, "db");
     (0..2).for_each(|_| pair.settle());
     assert_eq!((shape(&pair), pair.sites[1].standby_problem(pair.mirror(1))), ((true, true), None));
+}
+
+#[test]
+fn a_clone_arrives_whole_while_its_origin_moves_at_the_standby() {
+    let mut pair = Pair::new();
+    pair.settle();
+    let two = PolicyChange { name: "two".into(), replica_count: Some(2), ..PolicyChange::default() };
+    let set = SetPolicy { volume: pair.volume(1, "db").id.0, policy: "two".into(), related: true };
+    assert_eq!(
+        [Command::CreatePolicy(two), Command::SetPolicy(set)].map(|one| pair.apply(1, &one)),
+        [None; 2]
+    );
+    pair.add_clones(1);
+    assert_ne!(pair.volume(1, "db").lineage, pair.volume(1, "clone-0").lineage);
+    assert_eq!((pair.members(1), pair.sites[1].standby_problem(pair.mirror(1))), (vec!["clone-0"], None));
+    assert_eq!(pair.mirror(1).points.last().map(|point| point.copies.len()), Some(4));
 }
 
 #[test]
