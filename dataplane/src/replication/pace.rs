@@ -5,10 +5,7 @@
 //!
 //! Each shard finds its own rate. Resync asks the pace before every push, and a scrub before every range.
 //! Below, "push" means both.
-//! - While nothing is pushed, the shard follows the 99th percentile of clients' latencies: the baseline.
-//!   Reads and writes have one for each class of sizes, so a backup does not hide the delays of small operations.
-//! - During pushes it counts the slow operations, which take more than twice the baseline.
-//! - One slow operation in 200 is normal. Three more than that halve the rate.
+//! - `harm` compares the latencies of clients with and without pushes. When pushes delay them, the rate is halved.
 //! - Every tenth of a second without such a cut, the rate grows by a 64th.
 //! - Two of 32 windows have no pushes, so that the baseline follows changes of the load.
 //! - After two seconds without client operations, there is no limit.
@@ -30,10 +27,11 @@
 //! - A weight for destage: it has to keep up with clients' writes, so the journal's fill sets its rate.
 //! - The mean latency as the signal: pushes delay the slowest operations long before the mean changes.
 //!
-//! Sources
-//! - Chiu and Jain, "Analysis of the Increase and Decrease Algorithms for Congestion Avoidance", 1989.
-//! - Ma, Muthukrishnan and Sandler, "Frugal Streaming for Estimating Quantiles", 2013.
-//! - Page, "Continuous Inspection Schemes", 1954, for the count of slow operations.
+//! Source: Chiu and Jain, "Analysis of the Increase and Decrease Algorithms for Congestion Avoidance", 1989.
+
+mod harm;
+
+use harm::Harm;
 
 const WINDOW_NS: u64 = 100_000_000;
 /// Rates in bytes per second.
@@ -45,12 +43,6 @@ const RATE_FIRST: u64 = 32 << 20;
 const RATE_GROWTH_PART: u64 = 64;
 /// A burst has at most the bytes of one second divided by this number.
 const BURSTS_A_SECOND: u64 = 40;
-/// An operation is slow if it takes more than this many times the baseline.
-const SLOW_FACTOR: u64 = 2;
-/// It is normal that one of this many operations is slow.
-const SLOW_ONE_IN: u64 = 200;
-/// This many slow operations above the normal number halve the rate.
-const SLOW_EXCESS: u64 = 3;
 /// After this many windows without an operation, clients count as idle. Busy clients rarely pause so long.
 const IDLE_WINDOWS: u64 = 20;
 /// While clients work, `PROBE_WINDOWS` of this many windows have no pushes.
@@ -110,36 +102,11 @@ impl Weights {
     }
 }
 
-/// An estimate of the 99th percentile of latencies. It rises faster than it falls.
-#[derive(Clone, Copy, Debug, Default)]
-struct Percentile99 {
-    /// 0: no latency was added yet.
-    ns: u64,
-}
-
-impl Percentile99 {
-    /// Each step changes the estimate by itself divided by this number.
-    /// A step up is 99 times a step down, so they balance when 99 of 100 latencies are lower.
-    const STEP_PART: u64 = 512;
-
-    fn add(&mut self, ns: u64) {
-        let step = self.ns / Self::STEP_PART + 1;
-        self.ns = match self.ns {
-            0 => ns.max(1),
-            known if ns > known => known + 99 * step,
-            known => known.saturating_sub(step).max(1),
-        };
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Pace {
     pub weights: Weights,
     window: u64,
-    /// Latency without pushes, of each class of operation.
-    baseline: [Percentile99; ClientOperation::CLASSES],
-    /// Number of slow operations above the normal one in `SLOW_ONE_IN`, multiplied by `SLOW_ONE_IN`.
-    slow_excess: u64,
+    harm: Harm,
     /// Whether the rate was halved in this window.
     halved: bool,
     /// Bytes granted in this window, and in the previous one.
@@ -168,8 +135,7 @@ impl Default for Pace {
         Self {
             weights: Weights::new(1, 1),
             window: 0,
-            baseline: [Percentile99::default(); ClientOperation::CLASSES],
-            slow_excess: 0,
+            harm: Harm::default(),
             halved: false,
             granted: 0,
             granted_before: 0,
@@ -192,23 +158,13 @@ impl Pace {
         self.end_windows(now_ns);
         self.operations += 1;
         self.busy_until = self.window + 1 + IDLE_WINDOWS;
-        let baseline = &mut self.baseline[operation.class()];
         // Pushes of the previous window may still be in progress.
         if self.granted == 0 && self.granted_before == 0 {
-            return baseline.add(ns);
+            return self.harm.add_without_pushes(operation.class(), ns);
         }
-        if self.halved {
-            // Earlier pushes still delay clients for a while.
-            return;
-        }
-        if baseline.ns > 0 && ns > baseline.ns.saturating_mul(SLOW_FACTOR) {
-            self.slow_excess += SLOW_ONE_IN;
-        } else {
-            self.slow_excess = self.slow_excess.saturating_sub(1);
-        }
-        if self.slow_excess >= SLOW_EXCESS * SLOW_ONE_IN {
-            self.rate = (self.rate / 2).max(RATE_MIN);
-            (self.slow_excess, self.halved) = (0, true);
+        // After a cut, earlier pushes still delay clients for a while.
+        if !self.halved && self.harm.add_with_pushes(operation.class(), ns) {
+            (self.rate, self.halved) = ((self.rate / 2).max(RATE_MIN), true);
         }
     }
 
@@ -292,159 +248,11 @@ impl Pace {
         if self.granted > 0 && self.operations > 0 && !self.halved {
             self.rate = (self.rate + self.rate / RATE_GROWTH_PART).min(RATE_MAX);
         }
+        self.harm.end_windows(window - self.window, self.operations);
         self.granted_before = if window == self.window + 1 { self.granted } else { 0 };
         (self.granted, self.operations, self.halved, self.window) = (0, 0, false, window);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const UNIT: usize = 64 << 10;
-    const MS: u64 = 1_000_000;
-    const SMALL_WRITE: ClientOperation = ClientOperation::Write { pages: 1 };
-
-    /// Pushes as much as the pace grants for `ms` milliseconds, and returns the number of bytes.
-    /// Meanwhile clients do ten writes in each millisecond.
-    /// `latency_ns` returns their latency for the bytes that were pushed in the same millisecond.
-    fn run(pace: &mut Pace, from_ms: u64, ms: u64, latency_ns: impl Fn(usize) -> u64) -> usize {
-        let mut total = 0;
-        for ms in from_ms..from_ms + ms {
-            pace.on_operation(ms * MS, SMALL_WRITE, latency_ns(0));
-            let mut granted = 0;
-            while granted < 16 * UNIT && pace.grant(ms * MS, Work::Rebuild, UNIT) {
-                granted += UNIT;
-            }
-            for _ in 0..9 {
-                pace.on_operation(ms * MS, SMALL_WRITE, latency_ns(granted));
-            }
-            total += granted;
-        }
-        total
-    }
-
-    /// Regression: cooling took the whole rate, and moves and merges stood still.
-    #[test]
-    fn cooling_takes_turns_with_other_work() {
-        let (mut pace, mut pushes) = (Pace::default(), [0, 0]);
-        for now_ns in (0..100).map(|tick| tick * 20 * MS) {
-            pace.on_operation(now_ns, SMALL_WRITE, 100_000);
-            for (work, count) in [Work::Tier, Work::Merge].into_iter().zip(&mut pushes) {
-                while pace.grant(now_ns, work, 16 * UNIT) {
-                    *count += 1;
-                }
-            }
-        }
-        assert!(pushes.iter().all(|count| *count > 20), "{pushes:?}");
-    }
-
-    #[test]
-    fn without_clients_there_is_no_limit() {
-        let mut pace = Pace::default();
-        assert!((0..10_000).all(|_| pace.grant(5 * MS, Work::Rebuild, UNIT)));
-    }
-
-    #[test]
-    fn the_rate_falls_to_its_minimum_while_clients_are_slow_and_rises_again() {
-        let mut pace = Pace::default();
-        let probed = run(&mut pace, 3000, 200, |_| 100_000);
-        assert_eq!(probed, 0, "two windows have no pushes");
-        run(&mut pace, 3200, 2000, |granted| if granted > 0 { 100_000_000 } else { 100_000 });
-        let slow = run(&mut pace, 5200, 1000, |granted| if granted > 0 { 100_000_000 } else { 100_000 });
-        let minimum = RATE_MIN as usize;
-        assert!((minimum * 8 / 10..minimum * 2).contains(&slow), "{slow} bytes in a second");
-        run(&mut pace, 6200, 20_000, |_| 100_000);
-        let fast = run(&mut pace, 26_200, 1000, |_| 100_000);
-        assert!(fast > 10 * slow, "{fast} bytes in a second");
-    }
-
-    /// All sizes had one baseline. After an import, a rebuild made small writes five times as slow.
-    #[test]
-    fn large_writes_do_not_hide_the_delay_of_small_ones() {
-        let mut pace = Pace::default();
-        run(&mut pace, 3000, 200, |_| 100_000);
-        (3200..3300)
-            .for_each(|ms| pace.on_operation(ms * MS, ClientOperation::Write { pages: 256 }, 20 * MS));
-        run(&mut pace, 3300, 1000, |granted| if granted > 0 { MS } else { 100_000 });
-        assert_eq!(pace.rate, RATE_MIN);
-    }
-
-    #[test]
-    fn a_weight_multiplies_the_floor_of_its_own_work() {
-        let floor = |weights| {
-            let mut pace = Pace { weights, ..Pace::default() };
-            let latency = |granted| if granted > 0 { 100_000_000 } else { 100_000 };
-            run(&mut pace, 3000, 2200, latency);
-            run(&mut pace, 5200, 1000, latency) as f64 / RATE_MIN as f64
-        };
-        assert_eq!(floor(Weights::new(8, 1)).round(), 8.0);
-        assert_eq!(floor(Weights::new(0, 8)).round(), 1.0);
-    }
-
-    #[test]
-    fn the_rate_settles_where_clients_are_hardly_delayed() {
-        let mut pace = Pace::default();
-        // The device writes 200 MiB/s, so latency grows with the bytes pushed in a millisecond.
-        let latency = |granted: usize| 100_000 + granted as u64 * 100_000 / 209_715;
-        run(&mut pace, 2900, 20_000, latency);
-        let rate = run(&mut pace, 22_900, 20_000, latency) as u64 / 20;
-        assert!((80 << 20..220 << 20).contains(&rate), "{} MiB/s", rate >> 20);
-    }
-
-    #[test]
-    fn pushes_almost_stop_while_a_volume_is_behind_its_minimum() {
-        let mut pace = Pace { weights: Weights::new(100, 100), ..Pace::default() };
-        let mut pushed = 0;
-        for ms in 5000..6000 {
-            pace.on_operation(ms * MS, SMALL_WRITE, 100_000);
-            if ms % 100 == 0 {
-                pace.on_urgent(ms * MS);
-            }
-            pushed += if pace.grant(ms * MS, Work::Rebuild, UNIT) { UNIT } else { 0 };
-        }
-        assert!((1..=RATE_URGENT as usize + UNIT).contains(&pushed), "{pushed} bytes in a second");
-        let after = run(&mut pace, 6300, 1000, |_| 100_000);
-        assert!(after > 4 * pushed, "{after} bytes in a second");
-    }
-
-    #[test]
-    fn a_few_slow_operations_do_not_lower_the_rate() {
-        let mut pace = Pace::default();
-        run(&mut pace, 3000, 200, |_| 100_000);
-        let count = std::cell::Cell::new(0);
-        let latency = |_| {
-            count.set(count.get() + 1);
-            if count.get() % 400 == 0 { 1_000_000 } else { 100_000 }
-        };
-        run(&mut pace, 3200, 10_000, latency);
-        assert!(pace.rate > 2 * RATE_FIRST, "{} MiB/s", pace.rate >> 20);
-    }
-
-    #[test]
-    fn the_estimate_follows_the_percentile() {
-        let mut percentile = Percentile99::default();
-        // Latencies of 1 to 100 µs are equally frequent and in a mixed order.
-        (0..20_000u64).for_each(|i| percentile.add((i * 37 % 100 + 1) * 1000));
-        assert!((90_000..=110_000).contains(&percentile.ns), "{} ns", percentile.ns);
-        (0..20_000u64).for_each(|i| percentile.add((i * 37 % 100 + 1) * 100));
-        assert!((9_000..=11_000).contains(&percentile.ns), "{} ns", percentile.ns);
-    }
-
-    #[test]
-    fn reads_of_mirrors_give_way_to_delayed_clients_but_not_to_a_rebuild() {
-        let mut pace = Pace::default();
-        assert!((0..1000).all(|_| pace.grant_read(0, 16 * UNIT)), "no client works");
-        (1000..2000).for_each(|ms| pace.on_operation(ms * MS, SMALL_WRITE, 100_000));
-        let (mut read, mut pushed) = (0, 0);
-        for ms in 3200..6200 {
-            let granted = [pace.grant_read(ms * MS, UNIT), pace.grant(ms * MS, Work::Rebuild, UNIT)];
-            pace.on_operation(ms * MS, SMALL_WRITE, 1_000_000);
-            if ms >= 5200 {
-                (read, pushed) = (read + u64::from(granted[0]), pushed + u64::from(granted[1]));
-            }
-        }
-        let floor = RATE_MIN / UNIT as u64;
-        assert!(read.abs_diff(floor) <= 2 && pushed.abs_diff(floor) <= 2, "{read} and {pushed} units");
-    }
-}
+mod tests;
