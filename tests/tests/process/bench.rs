@@ -22,6 +22,9 @@ pub fn a_benchmark_reports_its_cases_and_leaves_no_volume(cluster: &Cluster) {
         assert!(case["limit"]["remedy"].is_string(), "{case}");
     }
     assert!(reads["hardware_us"].is_null() && writes["hardware_us"].as_f64().unwrap() > 0.0, "{answer}");
+    let deep = cluster.cli_json(&[&run[..], &["--depth", "256"]].concat()).unwrap();
+    let shapes = deep["cases"].as_array().unwrap().iter().map(|case| json!([case["case"], case["depth"]]));
+    assert_eq!(Vec::from_iter(shapes), [json!(["read-256", 256]), json!(["write-256", 256])]);
     let refused = cluster.cli(&["bench", "--size", "1TiB"]).unwrap();
     refused.refused_with(&[Code::StorageFull], &["half of the free", "--size"]).unwrap();
     assert_eq!(cluster.cli_json(&["volume", "list", "--prefix", "xsan-bench"]).unwrap(), json!([]));

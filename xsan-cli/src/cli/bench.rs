@@ -28,6 +28,7 @@ mod load;
 mod show;
 
 pub const HELP: &str = "Examples:\n  xsan-cli bench\n  xsan-cli bench --policy fast --size 16GiB --time 30s\n  \
+    xsan-cli bench --depth 1,32,256\n  \
     xsan-cli --address 10.0.0.2 bench --cases write-1,read-1\n\n\
     It creates a volume, fills it, runs each case, and deletes the volume. Other clients are slower meanwhile.\n\
     The requests go over NBD to the node that answers, so run it on that node.";
@@ -47,7 +48,10 @@ pub struct BenchOptions {
     /// Cases to run, separated by commas [default: all]
     #[arg(long, value_enum, ignore_case = true, value_delimiter = ',')]
     cases: Vec<Case>,
-    /// Number of connections among which the requests are divided. Each one is served by one shard
+    /// Instead of the cases, run random reads and writes of 4 KiB with each of these numbers of requests in flight
+    #[arg(long, value_name = "COUNT", value_delimiter = ',', conflicts_with = "cases", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    depth: Vec<u16>,
+    /// Number of connections among which the requests are divided. Each one is served by one shard, and carries up to 256
     #[arg(long, value_name = "COUNT", default_value = "2", value_parser = clap::value_parser!(u8).range(1..=32))]
     connections: u8,
     /// Policy of the scratch volume [default: default]
@@ -85,9 +89,28 @@ enum Case {
     WriteLarge,
 }
 
+/// The name of a case, its work, the bytes of a request, and the number of requests in flight.
+type Shape = (&'static str, Work, usize, usize);
+
+impl BenchOptions {
+    fn shapes(&self) -> Vec<Shape> {
+        if self.depth.is_empty() {
+            let cases = Case::value_variants()
+                .iter()
+                .filter(|case| self.cases.is_empty() || self.cases.contains(case));
+            return cases.map(|case| case.shape()).collect();
+        }
+        let of_kind = |(name, work)| {
+            self.depth
+                .iter()
+                .map(move |depth| (&*format!("{name}-{depth}").leak(), work, 4096, usize::from(*depth)))
+        };
+        [("read", Work::Read), ("write", Work::Write)].into_iter().flat_map(of_kind).collect()
+    }
+}
+
 impl Case {
-    /// Its name, its work, the bytes of a request, and the number of requests in flight.
-    const fn shape(self) -> (&'static str, Work, usize, usize) {
+    const fn shape(self) -> Shape {
         match self {
             Self::Read1 => ("read-1", Work::Read, 4096, 1),
             Self::Read32 => ("read-32", Work::Read, 4096, 32),
@@ -214,10 +237,7 @@ async fn measure(
     let gateway = load.open(client, &volume.name, options.connections).await?;
     load.fill().await?;
     let mut cases = Vec::new();
-    for case in
-        Case::value_variants().iter().filter(|case| options.cases.is_empty() || options.cases.contains(case))
-    {
-        let shape @ (_, work, bytes, depth) = case.shape();
+    for shape @ (_, work, bytes, depth) in options.shapes() {
         let before = Sample::take(client, None).await?;
         let measured = load.run(shape.0, (work, bytes, depth), options.time).await?;
         let after = Sample::take(client, None).await?;
