@@ -138,6 +138,8 @@ pub struct Device {
     pub media: Media,
     pub role: Role,
     pub write_cache: Option<WriteCache>,
+    /// The core whose shard serves the store. `None`: the node chooses it.
+    pub core: Option<u16>,
 }
 
 /// Fields `storage.write_cache` and `storage.devices[].write_cache`.
@@ -370,9 +372,17 @@ impl DataPlane {
         Some((least, FieldError::new("dataplane.memory", problem)))
     }
 
+    /// Returns the list `cores`, or `None` for `auto`.
+    pub fn named_cores(&self) -> Option<Vec<usize>> {
+        validate::core_list(&self.cores)
+            .ok()
+            .flatten()
+            .map(|cores| cores.into_iter().map(usize::from).collect())
+    }
+
     /// Returns the number of cores in the list `cores`, or `None` for `auto`.
     pub fn core_count(&self) -> Option<usize> {
-        validate::core_list(&self.cores).ok().flatten().map(|cores| cores.len())
+        self.named_cores().map(|cores| cores.len())
     }
 }
 

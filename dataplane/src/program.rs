@@ -13,7 +13,7 @@ use xsan_common::process::{exit, open_files};
 use crate::disk::os;
 use crate::shard::boot::Process;
 use crate::shard::sockets::Inherited;
-use crate::shard::{examine, inventory};
+use crate::shard::{cores, examine, inventory};
 
 /// The data plane of one XSAN node.
 #[derive(Debug, Parser)]
@@ -49,6 +49,8 @@ fn examine(arguments: &Arguments) -> ExitCode {
 }
 
 pub fn main() -> ExitCode {
+    // SAFETY: the process has just started.
+    unsafe { cores::host::ignore_foreign_topologies() };
     let arguments = Arguments::parse();
     if arguments.examine {
         return examine(&arguments);

@@ -7,6 +7,8 @@
 //! - Code names never change, because monitoring programs compare them.
 //! - `docs/health.md` is generated from this table; a test compares them.
 
+pub mod cores;
+
 /// The severity of a finding. `xsan-cli health` exits with the highest severity that it found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -137,6 +139,7 @@ checks! {
     CacheUnused        "CACHE_UNUSED"        Warning "a cache device is missing, cannot be used, or has failed a write, so reads are slower" "connect the device, and restart the node if this finding stays; or release it with xsan-cli device remove";
     ScrubOverdue       "SCRUB_OVERDUE"       Warning "groups were not scrubbed for twice the configured interval" "raise scrub-rate, or find out with xsan-cli scrub status why their nodes are always busy";
     ScrubUnrepaired    "SCRUB_UNREPAIRED"    Warning "the last deep scrubs found damaged fragments whose keepers were full or did not answer; that data survives fewer failures" "free space or add devices, and start the nodes that are down; then run xsan-cli scrub start --deep";
+    ShardUnpinned      "SHARD_UNPINNED"      Warning "a shard has lost its core and shares others, because the core is offline or has left the node's cpuset" "give the core back, or choose others in dataplane.cores and restart the node";
     SlowMember         "SLOW_MEMBER"         Warning "a node answers much later than the other nodes" "check its devices and its network; with xsan-cli cluster set slow-nodes demote, clients do not wait for slow nodes";
     SeveralWriters     "SEVERAL_WRITERS"     Warning "clients on several nodes write to one volume" "stop all clients but one, because a usual file system is destroyed by this; for a cluster file system, run xsan-cli volume set NAME --access shared";
     PolicyNotMet       "POLICY_NOT_MET"      Warning "volumes have the name of a policy as a label, but lack its encryption, its replicas or its snapshots" "make each follow the policy: xsan-cli volume set NAME --policy POLICY";
@@ -152,7 +155,7 @@ checks! {
     MirrorLate         "MIRROR_LATE"         Warning "the newest complete point of a mirror is older than --late-after, so a disaster would lose more than planned" "follow xsan-cli mirror status; if transfers only take too long, raise --rate, or widen the link";
     MirrorFailing      "MIRROR_FAILING"      Warning "a mirror cannot take, send or store its next point" "remove the cause that the message names; the mirror then goes on by itself";
     MirrorDamaged      "MIRROR_DAMAGED"      Warning "the newest point of a standby has lost data, or differs from the primary's" "wait for the next point, which copies all data; if DATA_LOST names whole groups, accept that loss first";
-    CopyIncomplete     "COPY_INCOMPLETE"     Warning "a mirror or a schedule of backups works, but lacks something that belongs to its members" "add it with xsan-cli mirror add, or repeat xsan-cli backup schedule create with --replace";
+    CopyIncomplete     "COPY_INCOMPLETE"     Warning "a mirror or a schedule of backups works, but lacks something that belongs to its members" "add a volume with xsan-cli mirror add, or repeat xsan-cli backup schedule create with --replace; import an outside file first, and free a name that is taken";
     BackupLate         "BACKUP_LATE"         Warning "the last good backup of a schedule is older than --late-after" "follow xsan-cli backup schedule list; a schedule with a directory needs its node";
     BackupFailed       "BACKUP_FAILED"       Warning "the last backup of a schedule has failed, or could not delete old points" "remove the cause that the message names, then run xsan-cli backup schedule run NAME";
     WebhookFailing     "WEBHOOK_FAILING"     Warning "a webhook does not take the notifications of buckets; they wait, and changes of these buckets are refused when 100,000 wait" "repair its server, correct it with xsan-cli webhook set, or drop its notifications with xsan-cli webhook delete";
@@ -177,6 +180,8 @@ checks! {
     WriteCacheDeclared "WRITE_CACHE_DECLARED" Info   "a store is never flushed, because the configuration or an entry in sysfs declares that its devices have no volatile cache" "if a power failure can lose completed writes of these devices, remove write_cache from the node's configuration and restart the node, or set queue/write_cache to write back";
     NoIoUring          "NO_IO_URING"         Info    "a node uses epoll and threads, which need more system calls than io_uring" "for more speed, remove the cause and restart the node; the data is safe either way";
     BuffersUnlocked    "BUFFERS_UNLOCKED"    Info    "a node cannot lock its buffers, so small writes take up to a quarter more CPU time" "for more speed, raise the memlock limit and restart the node; the data is safe either way";
+    ShardCoreShared    "SHARD_CORE_SHARED"   Info    "a guest is pinned to the core of a shard, so each delays the other" "pin the guest to other cores, or choose others in dataplane.cores and restart the node; xsan-debug cores shows them";
+    ShardFar           "SHARD_FAR"           Info    "a shard is on another socket than its disk, or its buffers are on another NUMA node" "for more speed, give dataplane.cores a core near each disk, on a NUMA node with free memory, and restart the node; dataplane.numa \"off\" accepts far buffers";
     PageDown           "PAGE_DOWN"           Info    "a node serves neither its web page nor its metrics" "free the port, or correct the section web of the node's configuration and restart the node";
     ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
     AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";

@@ -40,6 +40,8 @@ mod configuration;
 mod connections;
 #[path = "process/copies.rs"]
 mod copies;
+#[path = "process/cores.rs"]
+mod cores;
 #[path = "process/corruption.rs"]
 mod corruption;
 #[path = "process/csi.rs"]

@@ -133,13 +133,15 @@ pub(super) fn device(mut fields: Fields) -> Result<Device, FieldError> {
     };
     let media = fields.choice("type", &[("ssd", Media::Ssd), ("hdd", Media::Hdd), ("nvme", Media::Ssd)])?;
     let role = fields.choice("role", &[("cache", Role::Cache), ("capacity", Role::Capacity)])?;
-    let write_cache = write_cache(&mut fields)?;
+    let (write_cache, mut core) = (write_cache(&mut fields)?, u16::MAX);
+    fields.integer("core", 0..=u16::MAX - 1, &mut core)?;
     fields.end()?;
     Ok(Device {
         path: PathBuf::from(path),
         media: media.unwrap_or(Media::Ssd),
         role: role.unwrap_or(Role::Capacity),
         write_cache,
+        core: Some(core).filter(|core| *core != u16::MAX),
     })
 }
 

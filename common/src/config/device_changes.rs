@@ -125,7 +125,7 @@ impl DeviceChanges {
 
 /// The devices of the configuration, or else the files in the data directory.
 fn configured(config: &NodeConfig) -> Vec<Device> {
-    let file = |path| Device { path, media: Media::Ssd, role: Role::Capacity, write_cache: None };
+    let file = |path| Device { path, media: Media::Ssd, role: Role::Capacity, write_cache: None, core: None };
     match config.storage.devices.is_empty() {
         true => config.store_files().into_iter().map(file).collect(),
         false => config.storage.devices.clone(),
@@ -149,6 +149,7 @@ mod tests {
             media: Media::Hdd,
             role: Role::Capacity,
             write_cache: None,
+            core: None,
         };
         let mut config = NodeConfig::default();
         config.cluster.data_dir = directory.path().into();

@@ -124,6 +124,9 @@ pub(super) fn device(device: &Device) -> Value {
     if let Some(cache) = device.write_cache {
         fields["write_cache"] = if cache == WriteCache::None { "none" } else { "auto" }.into();
     }
+    if let Some(core) = device.core {
+        fields["core"] = core.into();
+    }
     fields
 }
 

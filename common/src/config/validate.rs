@@ -141,6 +141,16 @@ fn storage(config: &NodeConfig) -> Result<(), FieldError> {
         if !paths.insert(&device.path) {
             return Err(FieldError::new(field, format!("{} is listed twice", device.path.display())));
         }
+        let problem = match (device.core, config.dataplane.named_cores()) {
+            (Some(_), _) if device.role == Role::Cache => {
+                "a cache device serves all shards; remove the field".to_owned()
+            }
+            (Some(core), Some(cores)) if !cores.contains(&core.into()) => {
+                format!("{core} is not one of dataplane.cores, {}", config.dataplane.cores)
+            }
+            _ => continue,
+        };
+        return Err(FieldError::new(format!("storage.devices[{index}].core"), problem));
     }
     let capacity = storage.devices.iter().any(|device| device.role == Role::Capacity);
     if !storage.devices.is_empty() && !capacity {

@@ -21,6 +21,17 @@ pub fn describe(path: &Path) -> io::Result<(PathBuf, Media)> {
     Ok((path, if rotational.is_ok_and(|text| text.trim() == "1") { Media::Hdd } else { Media::Ssd }))
 }
 
+/// The size of a device or a file. It opens neither.
+pub fn size_bytes(path: &Path) -> Option<u64> {
+    let found = fs::metadata(path).ok()?;
+    if !found.file_type().is_block_device() {
+        return Some(found.len());
+    }
+    let (major, minor) = (libc::major(found.rdev()), libc::minor(found.rdev()));
+    let sectors = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/size")).ok()?;
+    sectors.trim().parse::<u64>().ok()?.checked_mul(512)
+}
+
 /// The whole disk below a device or a file. `None`: it lies on several disks, or on none.
 pub fn disk_below(path: &Path) -> Option<PathBuf> {
     let found = fs::metadata(path).ok()?;

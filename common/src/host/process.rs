@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::io;
+use std::path::Path;
 use std::sync::LazyLock;
 
 use xsan_formats::checksum::crc32c;
@@ -93,9 +94,8 @@ fn name_in(options: &str) -> String {
 /// Returns the id that a guest has on each host, which may be empty, and its name. Proxmox passes `-id 100`.
 fn other_guest_in(arguments: &[&str]) -> Option<(String, String)> {
     let (program, value) = (program_in(arguments), |option| value_in(arguments, option));
-    let is_qemu = program.starts_with("qemu-system-") || ["kvm", "qemu-kvm"].contains(&program);
     let name = match (value("-id"), value("-name")) {
-        _ if !is_qemu || guest_in(arguments).is_some() => return None,
+        _ if !is_qemu(program) || guest_in(arguments).is_some() => return None,
         (Some(id), _) => format!("VM {id}"),
         (None, Some(options)) => name_in(options.strip_prefix("guest=").unwrap_or(options)),
         (None, None) => program.to_owned(),
@@ -111,10 +111,30 @@ fn guest_in(arguments: &[&str]) -> Option<(String, String)> {
 
 /// Returns all guests of libvirt whose processes can be seen, by ascending process id.
 pub fn guests() -> Vec<Qemu> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(|pid| if let Program::Guest(qemu) = Program::of(pid) { Some(qemu) } else { None })
-        .collect()
+    ids_in(Path::new("/proc")).filter_map(libvirt_qemu).collect()
+}
+
+/// The name of a QEMU's guest, of any manager.
+pub fn guest_name(pid: u32) -> Option<String> {
+    libvirt_qemu(pid).or_else(|| other_qemu(pid)).map(|qemu| qemu.name)
+}
+
+/// Whether this is the name of a program that runs guests.
+pub fn is_qemu(program: &str) -> bool {
+    program.starts_with("qemu-system-") || ["kvm", "qemu-kvm"].contains(&program)
+}
+
+fn libvirt_qemu(pid: u32) -> Option<Qemu> {
+    if let Program::Guest(qemu) = Program::of(pid) { Some(qemu) } else { None }
+}
+
+/// The processes or threads in a directory of `/proc`.
+pub fn ids_in(directory: &Path) -> impl Iterator<Item = u32> + use<> {
+    fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 /// Returns a number that distinguishes a process from all others that had its id, also before a reboot.

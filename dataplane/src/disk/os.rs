@@ -173,6 +173,18 @@ pub fn present_core() -> u32 {
     rustix::thread::sched_getcpu() as u32
 }
 
+/// The NUMA nodes of the pages at these addresses, without those that are not in memory. Empty: the kernel does not say.
+pub fn numa_nodes(addresses: &[usize]) -> Vec<usize> {
+    let (mut nodes, no_targets) = (vec![-1; addresses.len()], std::ptr::null::<libc::c_int>());
+    let (own_process, no_flags) = (0 as libc::c_long, 0 as libc::c_long);
+    // SAFETY: both arrays have this length. Without targets, the call moves no page.
+    unsafe {
+        let (pages, status): (_, *mut libc::c_int) = (addresses.as_ptr(), nodes.as_mut_ptr());
+        libc::syscall(libc::SYS_move_pages, own_process, addresses.len(), pages, no_targets, status, no_flags)
+    };
+    nodes.into_iter().filter_map(|node| node.try_into().ok()).collect()
+}
+
 /// SIGTERM, SIGINT and SIGHUP, which are blocked in all threads.
 pub struct Signals(libc::sigset_t);
 

@@ -145,6 +145,15 @@ impl Reactor {
         work(self.0.borrow().ring.submitter())
     }
 
+    /// Sets the cores of the kernel's workers, for all rings of this thread. Workers that exist may keep theirs.
+    pub fn confine_workers(&self, cores: impl Iterator<Item = usize>) -> io::Result<()> {
+        // SAFETY: all zeroes are the empty set.
+        let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+        // SAFETY: the function checks its index.
+        cores.for_each(|core| unsafe { libc::CPU_SET(core, &mut set) });
+        self.register(|ring| ring.register_iowq_aff(&set))
+    }
+
     /// Lets the staged operations that are deferred wake their tasks at once.
     pub fn hurry(&self) {
         self.0.borrow_mut().is_hurried = true;

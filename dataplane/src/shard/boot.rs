@@ -28,6 +28,7 @@ use xsan_formats::{map, proto};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Trust, certificates};
 
+use super::cores::Cores;
 use super::devices::{DeviceCommand, DeviceManager, DeviceSet};
 use super::failures::Failures;
 use super::link::{self, LinkSender};
@@ -35,7 +36,6 @@ use super::mailbox::{Inbox, MeshEnd, mesh};
 use super::sockets::{self, ClientSockets, Inherited};
 use super::stores::{BrokenStore, StorePlan, wall_clock_ns};
 use super::tasks::{self, Connections};
-use super::topology::{self, Core};
 use super::transport::ShardTransport;
 use super::{
     Admissions, Control, Event, Handle, Identity, Message, Opens, Peers, ReportedSpace, Scratch, Shard,
@@ -81,7 +81,7 @@ struct ShardPlan {
     config: Arc<NodeConfig>,
     shard: ShardIndex,
     shard_count: u16,
-    core: Core,
+    cores: Arc<Cores>,
     no_io_uring: Option<NoIoUring>,
     /// Gets the plans of the shard's stores. `opening` takes it.
     stores: Option<mpsc::Receiver<Vec<Result<StorePlan, BrokenStore>>>>,
@@ -134,19 +134,20 @@ impl Process {
     /// A device, port, core or memory is not available. Some shards may then run until the process exits.
     pub fn start(config: NodeConfig, mut inherited: Inherited) -> Result<Self, BootError> {
         let config = Arc::new(config);
-        let cores = topology::cores(&config, &config.dataplane.cores)?;
-        config.validate_shards(cores.len())?;
-        if let Some((_, warning)) = config.dataplane.memory_raised(cores.len()) {
+        let cores = Arc::new(Cores::configured(&config)?);
+        let count = cores.shards().len();
+        config.validate_shards(count)?;
+        if let Some((_, warning)) = config.dataplane.memory_raised(count) {
             tracing::warn!("{warning}");
         }
         let no_io_uring = NoIoUring::find().map_err(|source| RingError::Unavailable { source })?;
         if let Some(NoIoUring { cause, remedy }) = &no_io_uring {
             tracing::warn!("the node uses epoll and threads instead of io_uring: {cause}; {remedy}");
         }
-        let shard_count = cores.len() as u16;
+        let shard_count = count as u16;
         let lease_until_ns = Arc::new(AtomicU64::new(0));
         let counters = Arc::new(nbd::Counters::default());
-        let vhost = vhost::Shards::new(cores.len());
+        let vhost = vhost::Shards::new(count);
         let vhost = vhost.map_err(|source| BootError::System { what: "creating an eventfd", source })?;
         let (accounts, tenants) = (Accounts::default(), Arc::<Tenants>::default());
         let (ready, from_shards) = mpsc::channel();
@@ -162,7 +163,7 @@ impl Process {
         let ledger = recorder::start(&directory).map_err(path_error)?;
         let guard = open_trust(&config)?;
         let scratch = opening::scratch()?;
-        let mut set = DeviceSet::new(config.clone(), cores.len(), failures.clone(), scratch)?;
+        let mut set = DeviceSet::new(config.clone(), cores.clone(), failures.clone(), scratch)?;
         let (device_commands, commands) = mpsc::channel();
         let process = map::DataProcess {
             incarnation,
@@ -174,9 +175,7 @@ impl Process {
         };
         let nvme = Arc::new(nvme::Target::new(config.numeric_id, incarnation, shard_count));
         let (mut inboxes, mut openers) = (Vec::new(), Vec::new());
-        for (index, (core, mesh)) in
-            cores.into_iter().zip(mesh(usize::from(shard_count), MESH_CAPACITY)).enumerate()
-        {
+        for (index, mesh) in mesh(count, MESH_CAPACITY).into_iter().enumerate() {
             inboxes.push(mesh.inbox());
             let (opener, plans) = mpsc::channel();
             openers.push(opener);
@@ -184,7 +183,7 @@ impl Process {
                 config: config.clone(),
                 shard: ShardIndex(index as u16),
                 shard_count,
-                core,
+                cores: cores.clone(),
                 no_io_uring: no_io_uring.clone(),
                 stores: Some(plans),
                 device_commands: device_commands.clone(),
@@ -217,6 +216,8 @@ impl Process {
         manager.publish();
         let spawned =
             std::thread::Builder::new().name("devices".to_owned()).spawn(move || manager.run(&commands));
+        spawned.map_err(|source| BootError::System { what: "starting a thread", source })?;
+        let spawned = std::thread::Builder::new().name("cores".to_owned()).spawn(move || cores.watch());
         spawned.map_err(|source| BootError::System { what: "starting a thread", source })?;
         Ok(Self { inboxes, nbd: counters, stopped: all_stopped, ledger, failures })
     }
@@ -293,12 +294,14 @@ fn run(plan: ShardPlan) {
 
 fn serve(mut plan: ShardPlan) -> Result<(), BootError> {
     let config = plan.config.clone();
-    topology::pin(&plan.core);
     let memory = config.dataplane.memory_bytes(usize::from(plan.shard_count)) / u64::from(plan.shard_count);
-    let pool = topology::memory(&plan.core, memory as usize, config.dataplane.numa)?;
+    let pool = plan.cores.enter(plan.shard, memory as usize)?;
     let driver = if plan.no_io_uring.is_some() { driver::Driver::Epoll } else { driver::Driver::IoUring };
     let mut runtime = Runtime::new(driver).map_err(|source| RingError::Unavailable { source })?;
     runtime.block_on(async {
+        if let Some(reactor) = Reactor::of_thread() {
+            plan.cores.confine_workers(plan.shard, &reactor);
+        }
         // `doctor` reports that a host without io_uring does not poll.
         if let Some(reactor) = Reactor::of_thread().filter(|_| !config.dataplane.poll.is_zero()) {
             Poller::install(reactor, config.dataplane.poll);
@@ -353,6 +356,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         counters: Rc::default(),
         open: Rc::default(),
         open_max: config.network.max_connections,
+        peer_shards: Rc::default(),
         file_warnings: Rc::default(),
         sessions: Rc::new(Cell::new(plan.incarnation.0)),
         guard: plan.guard.clone(),
@@ -412,6 +416,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         returned_stores: Vec::new(),
         ring: None,
         no_io_uring: plan.no_io_uring,
+        cores: plan.cores,
         peers: Peers::default(),
         connections,
         dialled: Default::default(),

@@ -543,6 +543,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.unlocked_buffers = all.unlocked_buffers.take().or(one.unlocked_buffers);
     // Only shard 0 reports these.
     all.nvme = all.nvme.take().or(one.nvme);
+    all.cores = all.cores.take().or(one.cores);
     all.nvme_problem += &one.nvme_problem;
     all.nvme_stranded.extend(one.nvme_stranded);
     all.searched = all.searched.min(one.searched);

@@ -25,6 +25,7 @@ use xsan_formats::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 use xsan_formats::{map, proto};
 
 use super::boot::BootError;
+use super::cores::Cores;
 use super::failures::Failures;
 use super::memory::{self, Needs};
 use crate::disk::buffers::BufferPool;
@@ -61,7 +62,7 @@ struct Capacity {
 pub struct DeviceSet {
     config: Arc<NodeConfig>,
     owner: Owner,
-    shard_count: usize,
+    cores: Arc<Cores>,
     failures: Failures,
     /// Buffers for blocking calls.
     pool: &'static BufferPool,
@@ -84,7 +85,7 @@ impl DeviceSet {
     /// The file of added and removed devices is unusable, or that of their identities.
     pub fn new(
         config: Arc<NodeConfig>,
-        shard_count: usize,
+        cores: Arc<Cores>,
         failures: Failures,
         pool: &'static BufferPool,
     ) -> Result<Self, BootError> {
@@ -100,10 +101,10 @@ impl DeviceSet {
             identities: Identities::load(&config.cluster.data_dir)?.unwrap_or_default(),
             host: HostDisks::default(),
             unused: Vec::new(),
-            memory: memory::of_stores(&config.dataplane, shard_count),
+            memory: memory::of_stores(&config.dataplane, cores.shards().len()),
             config,
             owner,
-            shard_count,
+            cores,
             failures,
             pool,
             changes,
@@ -169,7 +170,7 @@ impl DeviceSet {
         let regions = self.capacities.iter().filter_map(|capacity| capacity.regions.first());
         Needs::of(
             &self.config.dataplane,
-            self.shard_count,
+            self.cores.shards().len(),
             regions.map(Region::size_bytes).sum::<u64>() + more_bytes,
         )
     }
@@ -183,6 +184,20 @@ impl DeviceSet {
         } else {
             Err(BootError::Foreign { path: new.path().to_owned(), content, code: Code::MemoryShort })
         }
+    }
+
+    /// Returns the shards for further devices. Those that are `leaving` count for no shard, and choose last.
+    fn shards_for(&self, new: &[&Listed], leaving: &[PathBuf]) -> Vec<ShardIndex> {
+        let mut loads = vec![0; self.cores.shards().len()];
+        let stays = |listed: &Listed| !leaving.contains(&listed.path);
+        for capacity in self.capacities.iter().filter(|capacity| stays(&capacity.listed)) {
+            loads[usize::from(capacity.shard.0)] += 1;
+        }
+        let mut shards = [true, false].map(|is_staying| {
+            let devices = new.iter().copied().filter(|listed| stays(listed) == is_staying);
+            self.cores.assign(&mut loads, devices).into_iter()
+        });
+        new.iter().filter_map(|listed| shards[usize::from(!stays(listed))].next()).collect()
     }
 
     fn store_ids(&self) -> Vec<StoreId> {

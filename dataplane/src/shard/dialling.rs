@@ -214,11 +214,12 @@ impl Shard {
 
     /// Dials the new incarnations and addresses of the peers in use, and drops the peers that have left the map.
     pub(super) fn follow_peers(&mut self, map: &ClusterMap) {
+        let others = map.nodes.values().filter(|node| node.id != self.identity.node);
+        let shards: u32 =
+            others.filter_map(|node| node.data.as_ref()).map(|data| data.shard_ports.len() as u32).sum();
+        self.connections.peer_shards.set(shards);
         if self.identity.shard == ShardIndex(0) {
-            let others = map.nodes.values().filter(|node| node.id != self.identity.node);
-            let shards =
-                others.filter_map(|node| node.data.as_ref()).map(|data| data.shard_ports.len() as u64);
-            self.warn_of_short_files(shards.sum());
+            self.warn_of_short_files(shards.into());
         }
         let changed = self.dialled.extract_if(|peer, dialling| Peer::of(map, *peer) != Some(dialling.to));
         for peer in Vec::from_iter(changed.map(|(peer, _)| peer)) {

@@ -7,16 +7,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use xsan_common::config::size::Amount;
-use xsan_common::config::{NodeConfig, Role, Storage};
-use xsan_common::host;
+use xsan_common::config::{NodeConfig, Storage};
 use xsan_common::host::findings::{Examination, Finding};
+use xsan_common::host::{self, disks};
 use xsan_formats::error::Code;
+use xsan_formats::proto::{CoreReport, DevicePlace};
 use xsan_formats::units::PAGE_SIZE;
 
+use super::cores::plan::Wish;
+use super::cores::{self, Cores};
 use super::devices::NodeKeys;
 use super::memory::Needs;
 use super::stores::STORE_BYTES_MIN;
-use super::{nearness, topology};
 use crate::disk::buffers::BufferPool;
 use crate::disk::device::{DeviceError, DeviceOptions, FileDevice};
 use crate::disk::driver::NoIoUring;
@@ -43,33 +45,40 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
             Finding::error(Code::HostShort, "io_uring", error.to_string(), "free memory or file descriptors")
         }
     }];
-    let mut bytes = 0;
     if config.storage.devices.is_empty() {
         findings.push(directory(&config.cluster.data_dir));
-        bytes = u64::from(config.dataplane.stores) * config.dataplane.file_size;
     } else if !is_running {
-        for planned in &config.storage.devices {
-            let (finding, size) = device(&planned.path, config).unwrap_or_else(|finding| (finding, 0));
-            findings.push(finding);
-            bytes += if planned.role == Role::Capacity { size } else { 0 };
-        }
+        let examined = config.storage.devices.iter().map(|planned| device(&planned.path, config));
+        findings.extend(examined.map(|found| found.unwrap_or_else(|refusal| refusal)));
     }
     findings.extend(config.storage.key_command.is_some().then(|| key(&config.storage)));
-    let proposal = propose_cores(config);
-    match topology::cores(
-        config,
-        proposal.as_deref().filter(|_| config.config_file.is_none()).unwrap_or(&config.dataplane.cores),
-    ) {
+    let proposal = Cores::new(config, Wish::Modest);
+    let proposed = proposal.as_ref().ok().map(numbers);
+    match if config.config_file.is_some() { Cores::configured(config) } else { proposal } {
         Ok(cores) => {
-            findings.push(cores_finding(config, proposal.as_deref()));
-            let numbers = Vec::from_iter(cores.iter().map(topology::Core::number));
+            let devices = cores::capacity_devices(config);
+            let mut message = format!("proposed: {}", proposed.as_deref().unwrap_or("none"));
+            if config.config_file.is_some() {
+                message = format!("configured: {}; {message}", config.dataplane.cores);
+            }
+            // `doctor` asks a node that runs for its own places.
+            if !is_running {
+                let shards = cores.assign(&mut vec![0; cores.shards().len()], devices.iter());
+                cores.set_devices(shards.into_iter().zip(&devices));
+                message.extend(places(&cores.report()));
+            }
+            findings.push(Finding::ok("cores", message));
+            let numbers = Vec::from_iter(cores.shards().iter().map(|thread| thread.number));
             findings.extend(polling(
                 !config.dataplane.poll.is_zero(),
                 &numbers,
                 &HostCores::read(),
                 matches!(no_io_uring, Ok(None)),
             ));
-            let needs = Needs::of(&config.dataplane, cores.len(), bytes);
+            let missing_bytes =
+                if config.storage.devices.is_empty() { config.dataplane.file_size } else { 0 };
+            let sizes = devices.iter().map(|device| disks::size_bytes(&device.path).unwrap_or(missing_bytes));
+            let needs = Needs::of(&config.dataplane, numbers.len(), sizes.sum());
             let mut finding = memory(needs, matches!(no_io_uring, Ok(None)));
             if config.config_file.is_none() {
                 finding.message += ", with the default settings";
@@ -80,7 +89,30 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
             findings.push(Finding::error(error.code(), "cores", error.to_string(), error.code().remedy()))
         }
     }
-    Examination { findings, cores: proposal }
+    Examination { findings, cores: proposed }
+}
+
+fn numbers(cores: &Cores) -> String {
+    Vec::from_iter(cores.shards().iter().map(|thread| thread.number.to_string())).join(",")
+}
+
+/// Says which core serves each device, on a host with several NUMA nodes.
+fn places(report: &CoreReport) -> Vec<String> {
+    let on = |node: Option<u32>| {
+        node.map_or("an unknown NUMA node".to_owned(), |node| format!("NUMA node {node}"))
+    };
+    let devices = report.shards.iter().flat_map(|shard| {
+        shard.devices.iter().map(move |DevicePlace { path, numa_node, .. }| {
+            format!(
+                "; core {} on {} serves {path} on {}",
+                shard.core,
+                on(Some(shard.numa_node)),
+                on(*numa_node)
+            )
+        })
+    });
+    let card = format!("; the network card is on {}", on(report.card_numa_node));
+    devices.chain([card]).filter(|_| report.numa_nodes.len() > 1).collect()
 }
 
 fn key(storage: &Storage) -> Finding {
@@ -96,21 +128,6 @@ fn key(storage: &Storage) -> Finding {
     }
 }
 
-fn cores_finding(config: &NodeConfig, proposal: Option<&str>) -> Finding {
-    let Some(proposal) = proposal else {
-        return Finding::warning(
-            "cores",
-            "the topology of the host is unknown",
-            "choose dataplane.cores yourself",
-        );
-    };
-    let proposed = format!("proposed: {proposal}, near the devices and the network card");
-    match config.config_file {
-        Some(_) => Finding::ok("cores", format!("configured: {}; {proposed}", config.dataplane.cores)),
-        None => Finding::ok("cores", proposed),
-    }
-}
-
 /// The cores of this host.
 struct HostCores {
     count: usize,
@@ -120,15 +137,7 @@ struct HostCores {
 
 impl HostCores {
     fn read() -> Self {
-        let list = |name: &str| {
-            let text =
-                fs::read_to_string(Path::new("/sys/devices/system/cpu").join(name)).unwrap_or_default();
-            let range = |part: &str| {
-                let (first, last) = part.split_once('-').unwrap_or((part, part));
-                Some(first.parse().ok()?..=last.parse().ok()?)
-            };
-            Vec::<usize>::from_iter(text.trim().split(',').filter_map(range).flatten())
-        };
+        let list = |name| cores::host::list_in(&Path::new("/sys/devices/system/cpu").join(name));
         Self { count: list("online").len(), isolated: list("isolated") }
     }
 }
@@ -186,8 +195,8 @@ fn refusal(subject: &str, error: &DeviceError) -> Finding {
     Finding::error(error.code(), subject, error.to_string(), remedy)
 }
 
-/// Returns the finding of a usable device with its size, or the reason why it is refused.
-fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
+/// Returns the finding of a usable device, or the reason why it is refused.
+fn device(path: &Path, config: &NodeConfig) -> Result<Finding, Finding> {
     let subject = &path.display().to_string();
     let unusable = |error: &dyn std::fmt::Display| {
         Finding::error(Code::DeviceUnusable, subject, error.to_string(), "check the device, or name another")
@@ -203,21 +212,22 @@ fn device(path: &Path, config: &NodeConfig) -> Result<(Finding, u64), Finding> {
     let is_store = matches!(found, Content::Ours { .. });
     let content = match found {
         Content::Blank | Content::Unfinished { .. } => {
-            return Ok((flushes(subject, &format!("{}, empty", Amount(size)), &device), size));
+            return Ok(flushes(subject, &format!("{}, empty", Amount(size)), &device));
         }
         Content::Ours { cluster, node, .. }
             if cluster == config.cluster_id_of_stores() && node == config.numeric_id && !is_forced =>
         {
-            return Ok((Finding::ok(subject, format!("{}, holds a store of this node", Amount(size))), size));
+            return Ok(Finding::ok(subject, format!("{}, holds a store of this node", Amount(size))));
         }
         Content::Ours { cluster, node, .. } => format!("a store of node {node} of cluster {}", cluster.name),
         Content::OtherVersion { .. } => "a store of a newer release".to_owned(),
         Content::Foreign(kind) => kind.name().to_owned(),
     };
     if is_forced {
-        return Ok((
-            flushes(subject, &format!("{}, holds {content}, which will be erased", Amount(size)), &device),
-            size,
+        return Ok(flushes(
+            subject,
+            &format!("{}, holds {content}, which will be erased", Amount(size)),
+            &device,
         ));
     }
     let remedy = match config.established {
@@ -283,15 +293,6 @@ fn flushes(subject: &str, description: &str, device: &FileDevice) -> Finding {
         return Finding::warning(subject, message, remedy);
     }
     Finding::ok(subject, message)
-}
-
-/// Three quarters of the cores stay free for guests.
-fn propose_cores(config: &NodeConfig) -> Option<String> {
-    let cores = topology::physical_cores().ok()?;
-    let (devices, card) = nearness::of(config, &config.storage.devices);
-    let count = topology::useful_shards(devices.len()).min(cores.len().div_ceil(4));
-    let cores = topology::propose(cores, count, &devices, card);
-    (!cores.is_empty()).then(|| cores.iter().map(usize::to_string).collect::<Vec<_>>().join(","))
 }
 
 #[cfg(test)]

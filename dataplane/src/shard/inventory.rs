@@ -12,6 +12,7 @@ use xsan_formats::proto::{Inventory, LayerEnd, StateBackup, StoreInventory};
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PageRange};
 
 use super::boot::BootError;
+use super::cores::Cores;
 use super::devices::DeviceSet;
 use super::failures::Failures;
 use super::incarnation;
@@ -33,7 +34,8 @@ pub fn write(config: &NodeConfig, backup: &Path) -> Result<(), BootError> {
     let pool = BufferPool::mapped(BUFFER_BYTES)
         .map_err(|source| BootError::System { what: "memory for opening the stores", source })?;
     let (failures, mut inventory) = (Failures::new(directory.clone(), Incarnation(0)), Inventory::default());
-    let mut set = DeviceSet::new(Arc::new(config.clone()), 1, failures.clone(), pool)?;
+    let mut set =
+        DeviceSet::new(Arc::new(config.clone()), Arc::new(Cores::single()?), failures.clone(), pool)?;
     let saved = std::fs::read(backup)
         .and_then(|content| StateBackup::from_file(&content).map_err(std::io::Error::other));
     let saved = saved.map_err(|source| BootError::Path { path: backup.to_owned(), source })?;

@@ -54,6 +54,7 @@ use crate::volume::{VolumeClient, wire};
 
 pub mod boot;
 mod control;
+pub mod cores;
 mod devices;
 mod dialling;
 pub mod examine;
@@ -65,7 +66,6 @@ pub mod link;
 pub mod mailbox;
 mod memory;
 mod message;
-mod nearness;
 mod parker;
 mod peers;
 mod report;
@@ -73,7 +73,6 @@ mod slots;
 pub mod sockets;
 mod stores;
 mod tasks;
-pub mod topology;
 mod transport;
 mod turn;
 mod usage;
@@ -190,6 +189,7 @@ pub struct Shard {
     /// `None` until the stores are open.
     ring: Option<DiskRing>,
     no_io_uring: Option<NoIoUring>,
+    cores: Arc<cores::Cores>,
     peers: Peers,
     connections: tasks::Connections,
     dialled: HashMap<PeerShard, dialling::Dialling>,

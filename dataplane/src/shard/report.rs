@@ -173,6 +173,7 @@ impl Shard {
         };
         if self.control.is_some() {
             self.nvme.report(&mut status);
+            status.cores = Some(self.cores.report());
         }
         status
     }

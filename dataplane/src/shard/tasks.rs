@@ -129,6 +129,8 @@ pub(super) struct Connections {
     pub counters: Rc<Counters>,
     pub open: Rc<Cell<u32>>,
     pub open_max: u32,
+    /// The shards of all other nodes. Each may connect twice, because its last connection may not have ended here.
+    pub peer_shards: Rc<Cell<u32>>,
     pub file_warnings: Rc<FileWarnings>,
     pub sessions: Rc<Cell<u64>>,
     pub guard: Guard,
@@ -154,9 +156,10 @@ impl Connections {
     pub async fn serve(self, listener: TcpListener) {
         loop {
             let (stream, from) = listener::accept(&listener).await;
-            if self.open.get() >= self.open_max {
+            let max = self.open_max.max(2 * self.peer_shards.get());
+            if self.open.get() >= max {
                 xsan_common::warn_limited!(
-                    max = self.open_max,
+                    max,
                     %from,
                     "a connection was refused: network.max_connections are open"
                 );

@@ -89,6 +89,7 @@ pub async fn run_doctor(options: HostOptions, as_json: bool) -> Result<Shown, Fa
     let found = match Plan::new(&options, None, None) {
         Ok(plan) => match doctor::examine(&plan).await {
             Ok(mut found) if plan.is_running => {
+                found.findings.extend(doctor::shards(&plan.config).await);
                 found.findings.push(links::finding(&plan.config).await);
                 Ok(found)
             }

@@ -41,6 +41,14 @@ pub enum Command {
     /// Show the nodes of each failure domain, with their shards and stores
     #[command(after_help = "Example:\n  xsan-debug --json cluster-topology")]
     ClusterTopology,
+    /// Draw the NUMA nodes of each host, with their shards, disks, network card and pinned guests
+    #[command(after_help = "Examples:\n  xsan-debug cores\n  xsan-debug cores --node node-002\n\n\
+        It measures the load of the shards for one second.")]
+    Cores {
+        /// Show only this node
+        #[arg(long)]
+        node: Option<String>,
+    },
     /// Show the internal ids of a volume, and the state of its groups
     #[command(after_help = "Example:\n  xsan-debug volume-info vm-1")]
     VolumeInfo {

@@ -13,6 +13,7 @@ use xsan_protocol::feature::FeatureLevel;
 mod args;
 mod bundle;
 mod check;
+mod cores;
 mod json;
 mod layout;
 mod show;
@@ -48,6 +49,11 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::ClusterTopology => {
             let (status, map) = (client.cluster_status().await?, client.get_map().await?);
             pick(&|| json::topology(&status, &map), &|| show::topology(&status, &map))
+        }
+        Command::Cores { node } => {
+            let hosts = cores::measure(&client, node.as_deref()).await?;
+            let text = pick(&|| cores::json(&hosts), &|| cores::text(&hosts));
+            return Ok(answered(text, node.is_none() || hosts.iter().any(|host| host.report.is_some())));
         }
         Command::VolumeInfo { name } => {
             let (volume, map) =

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use xsan_control_runtime::scrub::is_overdue;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::health::{Check, fill_check, fill_percent};
+use xsan_protocol::health::{Check, cores, fill_check, fill_percent};
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::Access;
 use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
@@ -562,6 +562,9 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     }
     if let Some(why) = answer.status.data.as_ref().and_then(|data| data.unlocked_buffers.as_ref()) {
         found.add(Check::BuffersUnlocked, object(), format!("its buffers are not locked: {why}"));
+    }
+    for (check, message) in status.cores.iter().flat_map(cores::problems) {
+        found.add(check, object(), message);
     }
     if let Some(keys) = answer.status.data.as_ref().and_then(|data| data.keys.as_ref()) {
         if !keys.problem.is_empty() {

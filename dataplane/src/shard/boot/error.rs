@@ -11,15 +11,15 @@ use xsan_formats::error::Code;
 use crate::disk::device::DeviceError;
 use crate::disk::ring::RingError;
 use crate::net::listener::BindError;
+use crate::shard::cores::CoresError;
 use crate::shard::devices::KeyError;
-use crate::shard::topology::TopologyError;
 use crate::store::{FormatError, OpenError};
 
 /// Why the data process cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     #[error(transparent)]
-    Topology(#[from] TopologyError),
+    Cores(#[from] CoresError),
     #[error(transparent)]
     Device(#[from] DeviceError),
     #[error("{}: {}", path.display(), content)]
@@ -51,12 +51,12 @@ impl BootError {
     /// `xsan_common::process::exit::START_ERRORS` uses the code to decide whether the process is restarted.
     pub fn code(&self) -> Code {
         match self {
-            Self::Topology(TopologyError::Memory { bytes, .. })
+            Self::Cores(CoresError::Memory { bytes, .. })
                 if *bytes as u64 <= host::memory_bytes("MemTotal") =>
             {
                 Code::HostShort
             }
-            Self::Topology(error) => error.code(),
+            Self::Cores(error) => error.code(),
             Self::Device(DeviceError::Open { source, .. }) => code_of(source, Code::DeviceUnusable),
             // These errors stay the same at every later start.
             Self::Device(
@@ -120,10 +120,10 @@ mod tests {
         assert_eq!(restart(&BootError::Device(DeviceError::NotDirect { path: path() })), Restart::Never);
         let damaged = io::Error::new(ErrorKind::InvalidData, "is not a number");
         assert_eq!(restart(&BootError::Path { path: path(), source: damaged }), Restart::Never);
-        let memory = |bytes| TopologyError::Memory { bytes, source: os(libc::ENOMEM) };
-        assert_eq!(restart(&BootError::Topology(memory(1 << 20))), Restart::Retry);
+        let memory = |bytes| CoresError::Memory { bytes, source: os(libc::ENOMEM) };
+        assert_eq!(restart(&BootError::Cores(memory(1 << 20))), Restart::Retry);
         assert_eq!(
-            restart(&BootError::Topology(memory(1 << 60))),
+            restart(&BootError::Cores(memory(1 << 60))),
             Restart::Never,
             "no host has this much memory"
         );

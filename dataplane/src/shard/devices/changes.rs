@@ -135,14 +135,14 @@ impl DeviceManager {
 
     fn answer(&mut self, request_id: u64, change: Change) {
         let result = match change {
-            Change::Add(add) => self.add(&add),
+            Change::Add(add) => self.add(&add, None),
             Change::TryAdd(add) => self.try_add(&proto::AddDevice { force_format: false, ..add }),
             Change::Remove(remove) => self.remove(&remove),
             Change::Replace(replace) => self.replace(replace),
             Change::Keep(path) if self.listed_as(&path).is_none() => {
                 refused(Path::new(&path), Code::DeviceNotFound, "is removed already")
             }
-            Change::Keep(path) => self.add(&proto::AddDevice { path, ..Default::default() }),
+            Change::Keep(path) => self.add(&proto::AddDevice { path, ..Default::default() }, None),
             Change::CheckKeys(_) => self.set.check_keys().map(|_| proto::ChangeDeviceReply::default()),
             Change::Rekey(_) => {
                 self.set.rekey().map(|rekeyed| proto::ChangeDeviceReply { rekeyed, ..Default::default() })
@@ -186,6 +186,9 @@ impl DeviceManager {
         for store in &mut self.process.stores {
             store.leaving = self.set.changes.leaving.iter().any(|path| path == Path::new(&store.device));
         }
+        self.set
+            .cores
+            .set_devices(self.set.capacities.iter().map(|capacity| (capacity.shard, &capacity.listed)));
         let news = DeviceNews {
             hello: hello(&self.process, &self.damaged_stores),
             caches: self.set.cache_statuses(),
@@ -229,6 +232,7 @@ impl DeviceManager {
             media,
             role: if add.is_cache { Role::Cache } else { Role::Capacity },
             write_cache: None,
+            core: None,
         };
         let found = self.set.find(&listed, add.force_format)?;
         if let Some(missing) =
@@ -289,7 +293,12 @@ impl DeviceManager {
         Ok((listed.path, listed.media, found.file.size_bytes()))
     }
 
-    pub(super) fn add(&mut self, add: &proto::AddDevice) -> Result<proto::ChangeDeviceReply, BootError> {
+    /// A device that it `replaces` is about to leave.
+    pub(super) fn add(
+        &mut self,
+        add: &proto::AddDevice,
+        replaces: Option<PathBuf>,
+    ) -> Result<proto::ChangeDeviceReply, BootError> {
         if let Some(path) = self.leaving_as(&add.path)? {
             self.change_list(|changes| changes.leaving.retain(|other| *other != path))?;
             self.publish();
@@ -312,7 +321,8 @@ impl DeviceManager {
                 .format_cache(&listed, file, self.set.caches.len() + 1)
                 .map(|cache| self.set.caches.push(cache))
         } else {
-            let shard = self.least_used_shard();
+            let leaving = Vec::from_iter(self.set.changes.leaving.iter().cloned().chain(replaces));
+            let shard = self.set.shards_for(&[&listed], &leaving)[0];
             self.set.capacities.push(Capacity {
                 listed: listed.clone(),
                 shard,
@@ -342,13 +352,6 @@ impl DeviceManager {
         if let Err(error) = self.set.record_new(&opened) {
             tracing::error!(code = error.code().number(), "{error}");
         }
-    }
-
-    fn least_used_shard(&self) -> ShardIndex {
-        let count = |shard: &ShardIndex| {
-            self.set.capacities.iter().filter(|capacity| capacity.shard == *shard).count()
-        };
-        (0..self.inboxes.len() as u16).map(ShardIndex).min_by_key(count).expect("a process has a shard")
     }
 
     fn start_store(&mut self, shard: ShardIndex, plan: &stores::StorePlan) -> Result<(), BootError> {

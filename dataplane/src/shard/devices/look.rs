@@ -142,7 +142,7 @@ impl DeviceSet {
                 let media = if store.media == Media::Hdd.word() { Media::Hdd } else { Media::Ssd };
                 self.changes.bring_back(
                     &self.config,
-                    Listed { path, media, role: Role::Capacity, write_cache: None },
+                    Listed { path, media, role: Role::Capacity, write_cache: None, core: None },
                 );
                 self.changes.save(&self.config.cluster.data_dir)?;
             }

@@ -33,7 +33,8 @@ impl DeviceManager {
         } else if replace.dry_run {
             return Ok(ChangeDeviceReply { successor: Some(self.successor(&new)?), ..trial });
         }
-        let memory = if self.listed_as(&new.path).is_none() { self.add(&new)?.memory } else { String::new() };
+        let memory =
+            if self.listed_as(&new.path).is_none() { self.add(&new, old)?.memory } else { String::new() };
         let successor = Some(self.successor(&new)?);
         remove.dry_run = false;
         Ok(ChangeDeviceReply { successor, memory, ..self.remove(&remove)? })

@@ -102,9 +102,10 @@ impl DeviceSet {
                 (found, Role::Capacity) => capacities.push((device, found)),
             }
         }
-        for (index, (listed, found)) in capacities.iter().enumerate() {
+        let shards =
+            self.shards_for(&Vec::from_iter(capacities.iter().map(|(listed, _)| listed)), &changes.leaving);
+        for ((listed, found), shard) in capacities.iter().zip(shards) {
             let id = found.as_ref().ok().and_then(|found| found.superblock.as_ref()).map(|known| known.store);
-            let shard = ShardIndex((index % self.shard_count) as u16);
             self.capacities.push(Capacity {
                 listed: listed.clone(),
                 shard,

@@ -70,7 +70,7 @@ impl Host {
             static POOL: &'static BufferPool = BufferPool::anonymous(64 << 20);
         }
         let pool = POOL.with(|pool| *pool);
-        let mut set = DeviceSet::new(Arc::new(self.config.clone()), 1, self.failures(), pool)?;
+        let mut set = DeviceSet::new(Arc::new(self.config.clone()), one_shard(), self.failures(), pool)?;
         set.owner = Owner { cluster: ClusterId { name: name.into(), founding }, node: NodeId(node) };
         set.host = HostDisks { sysfs: self.path("sysfs"), nodes: self.directory.path().into() };
         let survey = set.survey(true)?;
@@ -101,7 +101,13 @@ impl Host {
 
     fn add(&mut self, name: &str, role: Role, media: Media) {
         self.empty(name);
-        self.config.storage.devices.push(Device { path: self.path(name), media, role, write_cache: None });
+        self.config.storage.devices.push(Device {
+            path: self.path(name),
+            media,
+            role,
+            write_cache: None,
+            core: None,
+        });
     }
 
     /// The name of the journal's cache device for each store, and the bytes of its read cache.
@@ -554,4 +560,8 @@ fn an_interrupted_format_is_repeated_but_a_used_store_without_superblocks_is_kep
         host.forget();
         host.refused("disk");
     }
+}
+
+fn one_shard() -> Arc<super::Cores> {
+    Arc::new(super::Cores::single().expect("the host has a core"))
 }

@@ -14,11 +14,12 @@ use xsan_common::host::findings::{Examination, Finding, Verdict};
 use xsan_common::host::{self, space};
 use xsan_common::process::open_files;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::cores;
 
 use super::plan::Plan;
-use super::service;
+use super::{links, service};
 use crate::failure::Failure;
-use crate::text::{Text, table};
+use crate::text::{Text, join, table};
 
 /// The kernel of RHEL 8.
 const KERNEL_MIN: (u32, u32) = (4, 18);
@@ -78,6 +79,40 @@ pub async fn examine(plan: &Plan) -> Result<Examination, Failure> {
         ));
     }
     Ok(found)
+}
+
+/// The places that the shards of a running node really have.
+pub async fn shards(config: &NodeConfig) -> Vec<Finding> {
+    let status = async {
+        Ok::<_, Failure>(links::client(config, config.cluster.control_address())?.cluster_status().await?)
+    };
+    let nodes = match status.await {
+        Ok(status) => status.nodes,
+        Err(failure) => {
+            return vec![Finding::warning(
+                "shards",
+                format!("they were not examined: {failure}"),
+                failure.remedy(),
+            )];
+        }
+    };
+    let own =
+        nodes.into_iter().find(|one| one.node.as_ref().is_some_and(|node| node.id == config.numeric_id.0));
+    let Some(report) = own.and_then(|own| own.cores) else {
+        return vec![Finding::warning(
+            "shards",
+            "the data process does not report them",
+            "see xsan-cli health",
+        )];
+    };
+    let problems = cores::problems(&report);
+    if problems.is_empty() {
+        return vec![Finding::ok(
+            "shards",
+            format!("pinned to {}", join(report.shards.iter().map(|shard| shard.core.to_string()))),
+        )];
+    }
+    problems.into_iter().map(|(check, message)| Finding::warning("shards", message, check.remedy())).collect()
 }
 
 pub fn text(found: &Examination) -> String {

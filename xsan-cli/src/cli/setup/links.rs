@@ -19,6 +19,13 @@ use crate::failure::Failure;
 /// Time between two tests of a node that has joined, but does not serve yet.
 const WATCH_INTERVAL: Duration = Duration::from_secs(4);
 
+pub fn client(config: &NodeConfig, asked: SocketAddr) -> Result<ControlClient, Failure> {
+    let data_dir = &config.cluster.data_dir;
+    let trust = Trust::load(data_dir, Vec::new()).map_err(|error| unusable(data_dir, &error))?;
+    let dialer = Dialer::Node(trust.at(config.cluster.bind_ip));
+    Ok(ControlClient::new(vec![asked.into()], Options::default()).with_dialer(dialer))
+}
+
 /// Lets the node at `asked` test the links between this node and the nodes that are up. Returns their faults.
 ///
 /// `None`: the cluster's upgrade is not finished, so it cannot test links.
@@ -27,10 +34,7 @@ async fn faults(
     asked: SocketAddr,
     is_starting: bool,
 ) -> Result<Option<Vec<String>>, Failure> {
-    let (data_dir, own) = (&config.cluster.data_dir, config.numeric_id.0);
-    let trust = Trust::load(data_dir, Vec::new()).map_err(|error| unusable(data_dir, &error))?;
-    let dialer = Dialer::Node(trust.at(config.cluster.bind_ip));
-    let client = ControlClient::new(vec![asked.into()], Options::default()).with_dialer(dialer);
+    let (client, own) = (client(config, asked)?, config.numeric_id.0);
     let status = client.cluster_status().await?;
     if FeatureLevel::from_message(status.feature_level) < FeatureLevel::GUARDS {
         return Ok(None);

@@ -235,5 +235,5 @@ fn describe(path: &Path) -> Result<Device, Failure> {
         )
     };
     let (path, media) = disks::describe(path).map_err(missing)?;
-    Ok(Device { path, media, role: Role::Capacity, write_cache: None })
+    Ok(Device { path, media, role: Role::Capacity, write_cache: None, core: None })
 }

@@ -80,7 +80,8 @@ fn a_declaration_follows_its_disk_and_can_be_withdrawn() {
     // The declaration is not applied here, because it needs a file system of a certain kind.
     let declared = |host: &Host| {
         let (config, pool) = (host.config.clone().into(), super::BufferPool::anonymous(8 << 20));
-        let mut set = super::DeviceSet::new(config, 1, host.failures(), pool).expect("it reads");
+        let mut set =
+            super::DeviceSet::new(config, super::one_shard(), host.failures(), pool).expect("it reads");
         set.owner = super::Owner {
             cluster: super::ClusterId { name: "c".into(), founding: 1 },
             node: super::NodeId(1),
