@@ -69,6 +69,7 @@ exec_as_child() { exec setpriv --pdeathsig TERM "$@"; }
 
 check_work_path() {
     local LC_ALL=C path=$1
+    [[ $path != *%* ]] || fail "$path has a %, which QEMU does not take in the address of a socket; set XSAN_WORK_DIR to another directory"
     if [ "${#path}" -gt "$WORK_PATH_MAX" ]; then
         fail "$path has ${#path} bytes, too long for the Unix sockets in it (at most $WORK_PATH_MAX);" \
             "set XSAN_WORK_DIR to a shorter directory on a real disk"

@@ -34,12 +34,13 @@ declare -A SLICES=(
     [guest-disks]=$(with_nodes 'guests::\w+$')
     [guest-formats]=$(with_nodes guests::{formats,exports}::)
     [guest-nvme]=$(with_nodes guests::nvme::)
+    [guest-server]=$(with_nodes guests::server::)
     [browser]=$(with_nodes page::daily_work::)
     [suites]=$(with_nodes files::public_suites s3::programs::)
     [soaks]=$(with_nodes timed::mix:: sharing::random_calls mirrors::random_commands)
     [large]=$(with_nodes s3::large::)
 )
-SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]})"
+SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]} - ${SLICES[guest-server]})"
 
 SECOND="$NODES - $FIRST$(printf ' - %s' "${SLICES[@]}")"
 # shellcheck disable=SC2034

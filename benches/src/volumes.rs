@@ -34,6 +34,7 @@ enum Case {
     Ext4,
     Scrapes,
     Shards,
+    Divided,
     Polling,
     Pool,
     Copies,
@@ -47,7 +48,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "many,page,maximum,minimum,tenants,quota,snapshots,pauses,ext4,scrapes,shards,polling,pool,copies,nvme,rebuild,mirrors"
+        default_value = "many,page,maximum,minimum,tenants,quota,snapshots,pauses,ext4,scrapes,shards,divided,polling,pool,copies,nvme,rebuild,mirrors"
     )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
@@ -75,6 +76,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Pauses => taking::pauses(&nodes::start("2GiB")?),
         Case::Scrapes => scrapes::run(&nodes::start("2GiB")?),
         Case::Shards => shards::run(),
+        Case::Divided => shards::run_divided(),
         Case::Polling => polling::run(),
         Case::Pool => ways::pool_file(&nodes::start("2GiB")?),
         Case::Copies => ways::copies(&nodes::start("2GiB")?),

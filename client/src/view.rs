@@ -14,6 +14,7 @@ pub mod bench;
 pub mod bucket;
 pub mod cluster;
 pub mod cold;
+pub mod cores;
 pub mod device;
 pub mod file;
 pub mod file_system;

@@ -140,6 +140,27 @@ pub struct Device {
     pub write_cache: Option<WriteCache>,
     /// The core whose shard serves the store. `None`: the node chooses it.
     pub core: Option<u16>,
+    /// The number of stores that a format makes. `None`: the node chooses it.
+    pub stores: Option<u8>,
+}
+
+impl Device {
+    /// A capacity device without settings of its own.
+    pub const fn new(path: PathBuf, media: Media) -> Self {
+        Self { path, media, role: Role::Capacity, write_cache: None, core: None, stores: None }
+    }
+
+    /// Why the device cannot have that many `stores`.
+    pub fn stores_problem(&self) -> Option<&'static str> {
+        match self.stores? {
+            ..=1 => None,
+            _ if self.role == Role::Cache => Some("a cache device has no stores"),
+            _ if self.media == Media::Hdd => {
+                Some("a hard disk has one store, because several would make it seek")
+            }
+            _ => self.core.map(|_| "a device with a core of its own has one store"),
+        }
+    }
 }
 
 /// Fields `storage.write_cache` and `storage.devices[].write_cache`.
@@ -181,6 +202,8 @@ pub struct DataPlane {
     /// `auto`, or a list such as `0-3,6`. Only the form is checked here.
     /// The data plane checks whether the host has these cores.
     pub cores: String,
+    /// Only tests run more than one.
+    pub shards_per_core: u8,
     pub numa: Numa,
     /// Memory of all shards together. `None`: a fixed amount for each shard, see `memory_bytes`.
     pub memory: Option<u64>,
@@ -296,6 +319,7 @@ impl Default for NodeConfig {
             },
             dataplane: DataPlane {
                 cores: String::from("auto"),
+                shards_per_core: 1,
                 numa: Numa::Auto,
                 memory: None,
                 checksum_cache: None,
@@ -380,10 +404,21 @@ impl DataPlane {
             .map(|cores| cores.into_iter().map(usize::from).collect())
     }
 
-    /// Returns the number of cores in the list `cores`, or `None` for `auto`.
-    pub fn core_count(&self) -> Option<usize> {
-        self.named_cores().map(|cores| cores.len())
+    /// Returns the number of shards, or `None` if `cores` is `auto`.
+    pub fn shard_count(&self) -> Option<usize> {
+        self.named_cores().map(|cores| cores.len() * usize::from(self.shards_per_core))
     }
+}
+
+/// Returns the part of a configuration file to replace, and its replacement, so that `dataplane.cores` has this value.
+///
+/// Comments and layout stay. `None`: the text is no valid configuration.
+pub fn edit_cores(content: &str, cores: &str) -> Option<(std::ops::Range<usize>, String)> {
+    let text = document::text(content.as_bytes());
+    // A byte-order mark is missing from the text.
+    let shift = content.len().checked_sub(text.len())?;
+    let (range, new) = Document::parse(&text).ok()?.edit("dataplane", "cores", &cores.into())?;
+    Some((range.start + shift..range.end + shift, new))
 }
 
 impl NodeConfig {

@@ -2,8 +2,10 @@
 
 pub mod accounts;
 pub mod clock;
+pub mod cores;
 pub mod disks;
 pub mod findings;
+pub mod nearness;
 pub mod process;
 pub mod random;
 pub mod space;

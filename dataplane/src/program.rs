@@ -5,13 +5,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use prost::Message;
 use xsan_common::config::NodeConfig;
 use xsan_common::logging;
 use xsan_common::net::sockets::InheritedSocket;
 use xsan_common::process::{exit, open_files};
+use xsan_formats::proto::CorePlan;
 
 use crate::disk::os;
 use crate::shard::boot::Process;
+use crate::shard::cores::Cores;
 use crate::shard::sockets::Inherited;
 use crate::shard::{cores, examine, inventory};
 
@@ -31,29 +34,54 @@ struct Arguments {
     /// With --examine: the node runs, and has its devices.
     #[arg(long, requires = "examine")]
     running: bool,
+    /// For xsan-cli tune: like --examine, but print the best plan of the cores, as a protocol buffer.
+    #[arg(long, conflicts_with = "examine")]
+    plan: bool,
+    /// With --plan: keep the configured cores.
+    #[arg(long, requires = "plan")]
+    keep_cores: bool,
+    /// With --plan: plan for the host of this file of lstopo, and read no input.
+    #[arg(long, requires = "plan")]
+    topology: Option<PathBuf>,
+    /// With --topology: a capacity device.
+    #[arg(long, requires = "topology")]
+    device: Vec<String>,
+    /// With --topology: the network card.
+    #[arg(long, requires = "topology")]
+    card: Option<String>,
     /// For xsan-node --restore: only list the content of the stores, in a file of the data directory.
     #[arg(long, value_name = "BACKUP")]
     inventory: Option<PathBuf>,
 }
 
-fn examine(arguments: &Arguments) -> ExitCode {
-    // An input that cannot be read is refused like an empty one.
-    let text = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
-    match NodeConfig::decode_node(&arguments.data_dir, text.as_bytes()) {
-        Ok(config) => {
-            let found = examine::host(&config, arguments.running).to_json();
-            writeln!(std::io::stdout(), "{found}").map_or(exit::NOT_SHOWN.into(), |()| ExitCode::SUCCESS)
+/// Answers `--examine` and `--plan`.
+fn answer(arguments: &Arguments) -> ExitCode {
+    let encoded = |plan: CorePlan| plan.encode_to_vec();
+    let answer = if let Some(file) = &arguments.topology {
+        Cores::foreign(file, &arguments.device, arguments.card.as_deref()).map(encoded)
+    } else {
+        // An input that cannot be read is refused like an empty one.
+        let text = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
+        match NodeConfig::decode_node(&arguments.data_dir, text.as_bytes()) {
+            Ok(config) if arguments.plan => Cores::tuned(&config, arguments.keep_cores).map(encoded),
+            Ok(config) => {
+                Ok(format!("{}\n", examine::host(&config, arguments.running).to_json()).into_bytes())
+            }
+            Err(error) => return exit::daemon_fails(error.code(), &error),
         }
+    };
+    let mut output = std::io::stdout();
+    match answer.map(|bytes| output.write_all(&bytes).and_then(|()| output.flush())) {
+        Ok(written) => written.map_or(exit::NOT_SHOWN.into(), |()| ExitCode::SUCCESS),
         Err(error) => exit::daemon_fails(error.code(), &error),
     }
 }
 
 pub fn main() -> ExitCode {
-    // SAFETY: the process has just started.
-    unsafe { cores::host::ignore_foreign_topologies() };
+    os::remove_variables(&cores::host::FOREIGN_TOPOLOGIES);
     let arguments = Arguments::parse();
-    if arguments.examine {
-        return examine(&arguments);
+    if arguments.examine || arguments.plan {
+        return answer(&arguments);
     }
     let inherited = match Inherited::take(&arguments.sockets) {
         Ok(inherited) => inherited,

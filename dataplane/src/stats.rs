@@ -71,6 +71,8 @@ names! {
         ClientWrittenBytes "client_written_bytes",
         /// Requests of clients that have ended with an error.
         FailedRequests "failed_requests",
+        /// Times that a request has waited for a buffer, or was refused for lack of one.
+        BufferWaits "buffer_waits",
         /// Payload bytes copied in user space.
         CopiedBytes "copied_bytes",
         /// Bytes for peers that not even the kernel has copied.

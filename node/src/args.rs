@@ -135,6 +135,6 @@ pub struct Args {
     /// With --force-format: also format this store, although it has the only copy of some data,
     /// or that option has named its device before.
     /// xsan-cli node info shows the id. The option may be repeated
-    #[arg(long, value_name = "ID", requires = "force_format", value_parser = |id: &str| u64::from_str_radix(id, 16))]
+    #[arg(long, value_name = "ID", requires = "force_format", value_parser = |id: &str| u64::from_str_radix(id.split_once('+').map_or(id, |(first, _)| first), 16))]
     pub give_up_store: Vec<u64>,
 }

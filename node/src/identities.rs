@@ -33,7 +33,7 @@ pub fn prepare(
         identities.spent.retain(|path: &PathBuf| named.contains(path));
     }
     for store in args.give_up_store.iter().map(|id| StoreId(*id)) {
-        match identities.known.iter_mut().find(|known| known.id == Some(store)) {
+        match identities.known.iter_mut().find(|known| known.store_ids().any(|id| id == store)) {
             Some(known) if config.force_format.contains(&known.device.path) => known.is_spared = false,
             _ => tracing::warn!(
                 "--give-up-store is ignored: --force-format names no device with store {store}"

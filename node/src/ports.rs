@@ -72,7 +72,7 @@ fn check_once(config: &NodeConfig) -> Result<(), NodeError> {
         }
     }
     // With `auto` cores, only the data plane knows their number. It checks the other ports itself.
-    for shard in 0..dataplane.core_count().unwrap_or(1) {
+    for shard in 0..dataplane.shard_count().unwrap_or(1) {
         tcp("data plane address", "dataplane.port", dataplane.port + shard as u16)?;
     }
     tcp("NBD address", "dataplane.nbd_port", dataplane.nbd_port)

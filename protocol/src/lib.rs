@@ -4,6 +4,7 @@
 //! The crate opens no file, starts no thread and reads no clock.
 
 pub mod calls;
+pub mod devices;
 pub mod files;
 pub mod grpc;
 pub mod health;

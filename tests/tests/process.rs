@@ -50,6 +50,8 @@ mod csi;
 mod devices;
 #[path = "process/disks.rs"]
 mod disks;
+#[path = "process/divided.rs"]
+mod divided;
 #[path = "process/durability.rs"]
 mod durability;
 #[path = "process/epoll.rs"]

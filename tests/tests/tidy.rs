@@ -58,13 +58,8 @@ const CORE_FORBIDDEN: &[&str] = &[
 ];
 
 /// Paths of the data plane that may contain `unsafe`.
-const UNSAFE_ALLOWED: &[&str] = &[
-    "dataplane/src/disk/",
-    "dataplane/src/gateway/vhost/",
-    "dataplane/src/shard/mailbox",
-    "dataplane/src/shard/buffers",
-    "dataplane/src/shard/topology",
-];
+const UNSAFE_ALLOWED: &[&str] =
+    &["dataplane/src/disk/", "dataplane/src/gateway/vhost/", "dataplane/src/shard/mailbox"];
 
 struct Source {
     /// Path from the root of the repository.

@@ -92,6 +92,10 @@ impl<'a> NodeView<'a> {
 #[derive(Clone, Debug, Serialize)]
 pub struct StoreView<'a> {
     pub id: String,
+    /// The other stores of a divided device. All figures are their sums.
+    pub further_ids: Vec<String>,
+    /// The used share of the fullest of them.
+    pub fullest_percent: Option<u64>,
     pub device: &'a str,
     pub media: &'a str,
     pub failed: bool,
@@ -121,6 +125,8 @@ impl<'a> StoreView<'a> {
     pub fn of(store: &'a StoreStatus, node_answers: bool) -> Self {
         Self {
             id: id(store.id),
+            fullest_percent: store.fullest_percent.filter(|_| node_answers),
+            further_ids: store.further_ids.iter().copied().map(id).collect(),
             device: &store.device,
             media: &store.media,
             failed: store.failed,

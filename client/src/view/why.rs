@@ -10,7 +10,7 @@
 //! For a volume that cools, a part of the rest goes to cold data: the share of the node's requests that needed keepers.
 //! Nodes count these for all volumes together, so that is an estimate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use xsan_protocol::objects::{is_internal, volume_label};
@@ -99,6 +99,7 @@ struct Machine {
     warmed_units: f64,
     /// Whether most of these reads were decoded.
     decodes: bool,
+    buffer_waits: f64,
 }
 
 /// The time that one reason costs each operation on average.
@@ -129,6 +130,8 @@ pub struct WhyView {
     /// Requests that have ended with an error since the start of their nodes, or since the last reset.
     pub failed_requests: u64,
     pub silent_nodes: Vec<String>,
+    /// The nodes of this volume's requests at which requests have often waited for buffers. The times lack these waits.
+    pub nodes_short_of_buffers: Vec<String>,
 }
 
 /// The oldest request on one node that waits for another one.
@@ -175,6 +178,7 @@ fn machine(before: &NodePerf, now: &NodePerf) -> Machine {
         cold_reads: count("cold_reads"),
         warmed_units: count("warmed_units"),
         decodes: 2.0 * (count("decoded_units") - count("rebuilt_fragments")) > count("cold_reads").max(1.0),
+        buffer_waits: count("buffer_waits"),
     }
 }
 
@@ -193,6 +197,7 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
     let (mut operations, mut limited_us, mut served_us) = (0.0, 0.0, 0.0);
     // The number of parts and their times, by node and leg.
     let mut times: BTreeMap<(u32, Leg), (f64, f64)> = BTreeMap::new();
+    let mut used = BTreeSet::new();
     for node in after {
         let Some(now) = of_volume(node) else { continue };
         let old = earlier(node).and_then(of_volume).unwrap_or_default();
@@ -208,6 +213,9 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
             let sum = times.entry((time.node, time.leg())).or_default();
             sum.0 += grown(count, time.count);
             sum.1 += grown(us, time.us);
+            if time.count > count {
+                used.extend([node.node, time.node]);
+            }
         }
     }
     let name_of = |id: u32| {
@@ -287,6 +295,11 @@ pub fn explain(volume: &Volume, before: &[NodePerf], after: &[NodePerf], seconds
             .map(|perf| counter(&perf.counters, "failed_requests"))
             .sum(),
         silent_nodes: super::stats::silent(after),
+        nodes_short_of_buffers: used
+            .into_iter()
+            .filter(|node| machines.get(node).is_some_and(|one| one.buffer_waits > operations * SHARE_MIN))
+            .map(name_of)
+            .collect(),
     }
 }
 
@@ -337,6 +350,16 @@ mod tests {
             let volume = Volume { id: 7, cold_after_ms, ..Volume::default() };
             assert_eq!(explain(&volume, &perf(0, 0, 0.0, 0, 0), &after, 1.0).reasons[0].reason, expected);
         }
+    }
+
+    #[test]
+    fn a_node_whose_requests_wait_for_buffers_is_named() {
+        let mut after = perf(1000, 1000, 20.0, 10, 0);
+        for (node, value) in after.iter_mut().zip([5, 500]) {
+            node.counters.push(Counter { name: "buffer_waits".into(), value });
+        }
+        let view = explain(&Volume { id: 7, ..Volume::default() }, &perf(0, 0, 0.0, 0, 0), &after, 1.0);
+        assert_eq!(view.nodes_short_of_buffers, ["node-002"]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
-use xsan_formats::limits::REPLICAS_MAX;
+use xsan_formats::limits::{DEVICE_STORES_MAX, REPLICAS_MAX};
 
 use super::fields::{Fields, Reading, whole_number};
 use super::validate::{FILE_SIZE_MAX, FILE_SIZE_MIN, LOG_SIZE_MIN};
@@ -117,7 +117,7 @@ fn storage(mut fields: Fields, storage: &mut Storage) -> Result<(), FieldError> 
             fields.wrong("key_fingerprint", "must be the 64 digits that sha256sum prints for the key")
         );
     }
-    if fields.off("smart_command") {
+    if fields.word("smart_command", "off") {
         storage.smart_command = None;
     } else if let Some(command) = fields.text("smart_command")? {
         storage.smart_command = Some(command).filter(|command| !command.trim().is_empty());
@@ -135,6 +135,10 @@ pub(super) fn device(mut fields: Fields) -> Result<Device, FieldError> {
     let role = fields.choice("role", &[("cache", Role::Cache), ("capacity", Role::Capacity)])?;
     let (write_cache, mut core) = (write_cache(&mut fields)?, u16::MAX);
     fields.integer("core", 0..=u16::MAX - 1, &mut core)?;
+    let mut stores = 0;
+    if !fields.word("stores", "auto") {
+        fields.integer("stores", 1..=DEVICE_STORES_MAX, &mut stores)?;
+    }
     fields.end()?;
     Ok(Device {
         path: PathBuf::from(path),
@@ -142,6 +146,7 @@ pub(super) fn device(mut fields: Fields) -> Result<Device, FieldError> {
         role: role.unwrap_or(Role::Capacity),
         write_cache,
         core: Some(core).filter(|core| *core != u16::MAX),
+        stores: Some(stores).filter(|count| *count != 0),
     })
 }
 
@@ -167,6 +172,7 @@ fn network(mut fields: Fields, network: &mut Network) -> Result<(), FieldError> 
 
 fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), FieldError> {
     cores(&mut fields, &mut dataplane.cores)?;
+    fields.integer("shards_per_core", 1..=8, &mut dataplane.shards_per_core)?;
     if let Some(numa) = fields.choice("numa", &[("auto", Numa::Auto), ("off", Numa::Off)])? {
         dataplane.numa = numa;
     }
@@ -175,7 +181,7 @@ fn data_plane(mut fields: Fields, dataplane: &mut DataPlane) -> Result<(), Field
         return Err(fields.wrong("memory", "0 is not allowed; leave the field out for the default"));
     }
     if !fields.is_exact()
-        && let Some((bytes, warning)) = dataplane.memory_raised(dataplane.core_count().unwrap_or(1))
+        && let Some((bytes, warning)) = dataplane.memory_raised(dataplane.shard_count().unwrap_or(1))
     {
         dataplane.memory = Some(bytes);
         fields.warn("memory", warning.problem);

@@ -11,7 +11,7 @@ use serde_json::json;
 use xsan_formats::ids::StoreId;
 
 use super::fields::{Fields, Reading};
-use super::{ConfigError, Device, FieldError, Media, NodeConfig, Role, decode, encode, replace};
+use super::{ConfigError, Device, FieldError, Media, NodeConfig, decode, encode, replace};
 
 const FILE: &str = "devices.json";
 
@@ -125,7 +125,7 @@ impl DeviceChanges {
 
 /// The devices of the configuration, or else the files in the data directory.
 fn configured(config: &NodeConfig) -> Vec<Device> {
-    let file = |path| Device { path, media: Media::Ssd, role: Role::Capacity, write_cache: None, core: None };
+    let file = |path| Device::new(path, Media::Ssd);
     match config.storage.devices.is_empty() {
         true => config.store_files().into_iter().map(file).collect(),
         false => config.storage.devices.clone(),
@@ -147,9 +147,10 @@ mod tests {
         let device = |name: &str| Device {
             path: name.into(),
             media: Media::Hdd,
-            role: Role::Capacity,
+            role: crate::config::Role::Capacity,
             write_cache: None,
             core: None,
+            stores: None,
         };
         let mut config = NodeConfig::default();
         config.cluster.data_dir = directory.path().into();

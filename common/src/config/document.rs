@@ -6,6 +6,7 @@
 //! It does not support `#` comments. Spaces replace them first, so all positions stay the same.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use jsonc_parser::ast;
 use jsonc_parser::common::Ranged;
@@ -140,6 +141,26 @@ impl<'a> Document<'a> {
             }
             (path, value) = (inner_path, inner);
         }
+    }
+
+    /// Returns the part of the text to replace, and its replacement, so that a field of a section has this value.
+    pub(super) fn edit(&self, section: &str, name: &str, value: &Value) -> Option<(Range<usize>, String)> {
+        fn find<'v, 'a>(object: &'v ast::Object<'a>, name: &str) -> Option<&'v ast::ObjectProp<'a>> {
+            object.properties.iter().rfind(|field| field.name.as_str() == name)
+        }
+        let insert = |object: &ast::Object<'_>, field: String| {
+            let (at, comma) = (object.range.start + 1, if object.properties.is_empty() { " " } else { "," });
+            (at..at, format!(" {field}{comma}"))
+        };
+        let (root, field) = (self.root.as_object()?, format!("\"{name}\": {value}"));
+        let Some(found) = find(root, section) else {
+            return Some(insert(root, format!("\"{section}\": {{ {field} }}")));
+        };
+        let object = found.value.as_object()?;
+        Some(match find(object, name) {
+            Some(old) => (old.range.start..old.range.end, field),
+            None => insert(object, field),
+        })
     }
 
     /// Returns the line of a field, or of the object that should contain the missing field.

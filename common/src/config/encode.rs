@@ -79,6 +79,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
     if let Some(bytes) = dataplane.checksum_cache {
         file["dataplane"]["checksum_cache"] = bytes.into();
     }
+    if dataplane.shards_per_core > 1 {
+        file["dataplane"]["shards_per_core"] = dataplane.shards_per_core.into();
+    }
     if !dataplane.poll.is_zero() {
         file["dataplane"]["poll"] = (dataplane.poll.as_micros() as u64).into();
     }
@@ -126,6 +129,9 @@ pub(super) fn device(device: &Device) -> Value {
     }
     if let Some(core) = device.core {
         fields["core"] = core.into();
+    }
+    if let Some(stores) = device.stores {
+        fields["stores"] = stores.into();
     }
     fields
 }

@@ -158,10 +158,10 @@ impl<'r> Fields<'r> {
         text.parse().map(Some).map_err(|_| self.wrong(name, format!("{text:?} is not {what}")))
     }
 
-    /// Takes the field if it has the word `off`, and returns whether it had.
-    pub(super) fn off(&mut self, name: &'static str) -> bool {
+    /// Takes the field if it has this word, and returns whether it had.
+    pub(super) fn word(&mut self, name: &'static str, word: &str) -> bool {
         let text = self.object.get(name).and_then(Value::as_str);
-        text.is_some_and(|text| text.eq_ignore_ascii_case("off")) && self.take(name).is_some()
+        text.is_some_and(|text| text.eq_ignore_ascii_case(word)) && self.take(name).is_some()
     }
 
     /// Takes one of several words, in any letter case.

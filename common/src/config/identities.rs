@@ -35,6 +35,15 @@ pub struct KnownDevice {
     pub device: Device,
     /// `--force-format` has named it before, so it may be left over in a unit.
     pub is_spared: bool,
+    /// The number of its stores. `id` is that of the first.
+    pub stores: u8,
+}
+
+impl KnownDevice {
+    pub fn store_ids(&self) -> impl Iterator<Item = StoreId> + use<> {
+        let count = self.stores.into();
+        self.id.into_iter().flat_map(move |first| first.of_device(count))
+    }
 }
 
 impl Identities {
@@ -44,7 +53,7 @@ impl Identities {
     /// The file of added and removed devices is unusable.
     pub fn expected_by(config: &NodeConfig) -> Result<Self, ConfigError> {
         let (changes, _) = DeviceChanges::load(config)?;
-        let known = |device| KnownDevice { id: None, device, is_spared: false };
+        let known = |device| KnownDevice { id: None, device, is_spared: false, stores: 1 };
         let is_retired = |path: &&PathBuf| !changes.leaving.contains(path);
         let retired = changes.removed.iter().filter(is_retired).filter_map(|path| changes.stores.get(path));
         Ok(Self {
@@ -82,10 +91,16 @@ impl Identities {
         };
         let mut known = Vec::new();
         for mut fields in root.sections("known")? {
-            let mut is_spared = false;
+            let (mut is_spared, mut stores) = (false, 1);
+            fields.integer("stores", 1..=u8::MAX, &mut stores)?;
             fields.boolean("spared", &mut is_spared)?;
             let id = fields.text("id")?.map(|text| id("known", text)).transpose()?;
-            known.push(KnownDevice { id, device: decode::device(fields.section("device")?)?, is_spared });
+            known.push(KnownDevice {
+                id,
+                device: decode::device(fields.section("device")?)?,
+                is_spared,
+                stores,
+            });
         }
         Ok(Self {
             known,
@@ -108,7 +123,7 @@ impl Identities {
             self.clone().with_paths(|path| path.strip_prefix(data_dir).unwrap_or(path).to_owned());
         let one = |known: &KnownDevice| {
             let id = known.id.map(|id| id.to_string());
-            json!({ "id": id, "device": encode::device(&known.device), "spared": known.is_spared })
+            json!({ "id": id, "device": encode::device(&known.device), "spared": known.is_spared, "stores": known.stores })
         };
         let content = json!({
             "known": Vec::from_iter(known.iter().map(one)),

@@ -86,9 +86,11 @@ fn snapshot_rule(mut fields: Fields<'_>) -> Result<SnapshotRule, FieldError> {
 
 fn limits(mut fields: Fields<'_>) -> Result<LimitsChange, FieldError> {
     let count = |fields: &mut Fields<'_>, name| {
-        if fields.off(name) { Ok(Some(0)) } else { number(fields, name, 1..=u64::MAX) }
+        if fields.word(name, "off") { Ok(Some(0)) } else { number(fields, name, 1..=u64::MAX) }
     };
-    let size = |fields: &mut Fields<'_>, name| if fields.off(name) { Ok(Some(0)) } else { fields.size(name) };
+    let size = |fields: &mut Fields<'_>, name| {
+        if fields.word(name, "off") { Ok(Some(0)) } else { fields.size(name) }
+    };
     let limits = LimitsChange {
         iops_max: count(&mut fields, "iops_max")?,
         iops_burst: count(&mut fields, "iops_burst")?,

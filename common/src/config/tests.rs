@@ -35,7 +35,7 @@ fn an_empty_file_is_valid() {
     assert_eq!(config.cluster.control_address().to_string(), "127.0.0.1:8080");
     assert_eq!(config.storage.block_size, 4 << 20);
     assert_eq!(config.dataplane.memory_bytes(2), 128 << 20);
-    assert_eq!(config.dataplane.core_count(), None);
+    assert_eq!(config.dataplane.shard_count(), None);
     assert_eq!(config.logging.level, Level::Info);
 }
 
@@ -54,7 +54,7 @@ fn the_example_of_the_manual_is_valid() {
     .expect("the example is valid");
     assert_eq!(config.storage.devices[0].role, Role::Cache);
     assert_eq!(config.storage.devices[1].media, Media::Hdd);
-    assert_eq!(config.dataplane.core_count(), Some(4));
+    assert_eq!(config.dataplane.shard_count(), Some(4));
     assert_eq!(config.dataplane.memory_bytes(4), 2 << 30);
     assert_eq!(config.logging.max_size, 100_000_000);
 }

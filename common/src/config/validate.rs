@@ -24,7 +24,7 @@ pub(super) fn config(config: &NodeConfig) -> Result<(), FieldError> {
     storage(config)?;
     network(config)?;
     data_plane(config)?;
-    shards(config, config.dataplane.core_count().unwrap_or(1))?;
+    shards(config, config.dataplane.shard_count().unwrap_or(1))?;
     logging(config)
 }
 
@@ -140,6 +140,12 @@ fn storage(config: &NodeConfig) -> Result<(), FieldError> {
         absolute(&field, &device.path)?;
         if !paths.insert(&device.path) {
             return Err(FieldError::new(field, format!("{} is listed twice", device.path.display())));
+        }
+        if let Some(problem) = device.stores_problem() {
+            return Err(FieldError::new(
+                format!("storage.devices[{index}].stores"),
+                format!("{problem}; remove the field"),
+            ));
         }
         let problem = match (device.core, config.dataplane.named_cores()) {
             (Some(_), _) if device.role == Role::Cache => {

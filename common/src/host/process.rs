@@ -119,6 +119,23 @@ pub fn guest_name(pid: u32) -> Option<String> {
     libvirt_qemu(pid).or_else(|| other_qemu(pid)).map(|qemu| qemu.name)
 }
 
+/// The one NUMA node to which a process is confined, by its memory or else by the cores of its main thread.
+pub fn numa_node(pid: u32) -> Option<usize> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let list = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(super::cores::parse_list);
+    match list("Mems_allowed_list:")?[..] {
+        [only] => Some(only),
+        ref nodes => {
+            let threads = list("Cpus_allowed_list:")?;
+            nodes.iter().copied().find(|node| {
+                let own =
+                    super::cores::list_in(Path::new(&format!("/sys/devices/system/node/node{node}/cpulist")));
+                threads.iter().all(|thread| own.contains(thread))
+            })
+        }
+    }
+}
+
 /// Whether this is the name of a program that runs guests.
 pub fn is_qemu(program: &str) -> bool {
     program.starts_with("qemu-system-") || ["kvm", "qemu-kvm"].contains(&program)

@@ -51,15 +51,15 @@ pub async fn change(
             let survey = Survey::current(context).await;
             let known = survey.state.map().nodes.get(&node.id);
             let plan = known.and_then(|known| {
-                Some(devices::removal(
-                    &survey,
-                    known,
-                    store_of(known, &listed.path)?,
-                    listed.successor.as_ref(),
-                ))
+                store_of(known, &listed.path)?;
+                Some(devices::removal(&survey, known, &listed.path, listed.successor.as_ref()))
             });
+            // A divided device may have both stores that the map knows, and missing ones.
+            let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+            let lacks_store =
+                data.iter().flat_map(|data| &data.stores).any(|one| one.id == 0 && one.device == listed.path);
             if let Some(refusal) = known
-                .filter(|_| plan.is_none())
+                .filter(|_| plan.is_none() || lacks_store)
                 .and_then(|known| devices::refuse_unknown(&survey, known, &listed.path))
             {
                 return Err(ApiError::Refused(refusal));
@@ -108,7 +108,7 @@ fn trial_of(state: &ClusterState, change: Change) -> Result<Change, ApiError> {
 /// Lets a leaving store stay. Returns whether it was still leaving.
 pub async fn cancel_drain(context: &Context, number: u64) -> Result<bool, ApiError> {
     let state = context.handle.state();
-    let Some((node, store)) = draining(&state).find(|(_, store)| drain_number(store) == number) else {
+    let Some((node, stores)) = draining(&state).find(|(_, stores)| drain_number(stores) == number) else {
         return Ok(false);
     };
     super::upgrade::check_level(
@@ -116,7 +116,7 @@ pub async fn cancel_drain(context: &Context, number: u64) -> Result<bool, ApiErr
         FeatureLevel::REPLACEMENTS,
         "a drain can be cancelled without device add",
     )?;
-    at_node(context, node, Change::Keep(store.device.clone()), false).await.map(|_| true)
+    at_node(context, node, Change::Keep(stores[0].device.clone()), false).await.map(|_| true)
 }
 
 fn store_of<'a>(node: &'a Node, path: &str) -> Option<&'a Store> {
@@ -159,7 +159,7 @@ pub(super) async fn at_node(
 /// Lets this node's data process make a change. `is_on_host`: the caller runs on this host.
 pub async fn local(
     context: &Context,
-    order: DeviceOrder,
+    mut order: DeviceOrder,
     is_on_host: bool,
 ) -> Result<ChangeDeviceReply, ApiError> {
     let state = context.handle.state();
@@ -176,6 +176,17 @@ pub async fn local(
             Code::ClusterOpen,
             "in an open cluster, --force-format works only on the node's own host, with --address of that node",
         ));
+    }
+    // Until the upgrade is finished, the node may return to a release that cannot read a divided device.
+    if let Some(add) = order.added().filter(|_| state.feature_level() < FeatureLevel::DIVIDED_DEVICES) {
+        if add.stores > 1 {
+            super::upgrade::check_level(
+                &state,
+                FeatureLevel::DIVIDED_DEVICES,
+                "a device can have several stores",
+            )?;
+        }
+        add.stores = 1;
     }
     match context.link.ask(Question::Devices(order), CHANGE_WAIT).await {
         Ok(Body::DeviceChanged(reply)) => Ok(reply),

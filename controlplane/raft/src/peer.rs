@@ -117,6 +117,15 @@ impl DeviceOrder {
     pub const fn change(&self) -> &Change {
         &self.0
     }
+
+    /// The device that the request would format.
+    pub const fn added(&mut self) -> Option<&mut xsan_protocol::proto::AddDevice> {
+        match &mut self.0 {
+            Change::Add(add) | Change::TryAdd(add) => Some(add),
+            Change::Replace(replace) => replace.new.as_mut(),
+            _ => None,
+        }
+    }
 }
 
 impl From<DeviceOrder> for ChangeDeviceRequest {

@@ -454,14 +454,22 @@ fn compare(unix_ms: u64, before: &ObservedNode, now: &ObservedNode, log: &mut Ev
         let what = "has a store that lost data or is an older copy; the other replicas replace its data";
         record(unix_ms, now, "store-damaged", what, log);
     }
+    // A device with several stores gets one event for all of them.
+    let device_of = |store: &StoreId| now.devices.as_ref()?.get(store);
+    let mut reported = BTreeSet::from_iter(before.failed.iter().filter_map(device_of));
     for store in now.failed.difference(&before.failed) {
-        record(unix_ms, now, "store-failed", &format!("has a failed store, {store}"), log);
+        if device_of(store).is_none_or(|device| reported.insert(device)) {
+            let place = device_of(store).map(|device| format!(", on {device}")).unwrap_or_default();
+            record(unix_ms, now, "store-failed", &format!("has a failed store, {store}{place}"), log);
+        }
     }
     let Some((old, new)) = before.devices.as_ref().zip(now.devices.as_ref()) else { return };
     for (kind, verb, these, others) in
         [("store-closed", "no longer has", old, new), ("store-opened", "now has", new, old)]
     {
-        for (store, device) in these.iter().filter(|(store, _)| !others.contains_key(store)) {
+        let staying = these.iter().filter(|(store, _)| others.contains_key(store));
+        let mut reported = BTreeSet::from_iter(staying.map(|(_, device)| device));
+        for (store, device) in these.iter().filter(|(_, device)| reported.insert(device)) {
             record(unix_ms, now, kind, &format!("{verb} store {store} on {device}"), log);
         }
     }

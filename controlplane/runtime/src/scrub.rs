@@ -153,6 +153,7 @@ pub fn orders(state: &ClusterState, node: NodeId, now_unix_ms: u64) -> ScrubOrde
         orders,
         rebuild_weight: weight(settings.rebuild_weight),
         scrub_weight: weight(settings.scrub_weight),
+        deep_interval_seconds: settings.deep_scrub_interval.as_secs(),
     }
 }
 

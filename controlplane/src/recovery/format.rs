@@ -25,7 +25,8 @@ pub fn check(config: NodeConfig, given_up: &[StoreId]) -> Result<(), RecoveryErr
         let device = known.device.path.display().to_string();
         let by_path = || stores.clone().find(|store| store.device == device).map(|store| store.id);
         let Some(store) = known.id.or_else(by_path).filter(|id| !given_up.contains(id)) else { continue };
-        let volumes = volumes_of(&state, &state.groups_only_on(&[store].into()));
+        let volumes =
+            volumes_of(&state, &state.groups_only_on(&store.of_device(known.stores.into()).collect()));
         if !volumes.is_empty() {
             return Err(RecoveryError::OnlyCopy { device, store, volumes: shortened(volumes) });
         }

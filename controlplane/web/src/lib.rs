@@ -176,6 +176,7 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/objects", get(views::objects::list))
         .route("/api/versions", get(views::objects::versions))
         .route("/api/devices", get(views::hardware::devices))
+        .route("/api/cores", get(views::hardware::cores))
         .route("/api/unused_disks", get(views::hardware::unused_disks))
         .route("/api/links", get(views::hardware::links))
         .route("/api/users", get(views::access::users))

@@ -159,7 +159,7 @@ fn links(all: &mut Families, context: &Context) {
 }
 
 fn stores(all: &mut Families, status: &DataStatus) {
-    for store in &status.stores {
+    for store in xsan_protocol::devices::of_stores(&status.stores) {
         let device = &[("device", &*store.device)];
         all.gauge("store_failed", "Whether the store has failed", device, store.failed);
         all.gauge("store_capacity_bytes", "The capacity of the store", device, store.capacity_bytes);

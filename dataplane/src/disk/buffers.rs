@@ -23,45 +23,24 @@
 //!
 //! # Invariants
 //!
-//! - A slot is on the free list of its class exactly when it has no handle.
+//! - A slot is free, or on its way back, exactly when it has no handle.
 //! - `BufferMut` is the only handle to its slot. `Buffer` handles share a slot, read-only.
+//! - Dropping a handle takes no lock. So no shard waits for another.
+
+mod chunks;
 
 use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::mem::MaybeUninit;
 use std::ops::{Deref, DerefMut, Range};
-use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::{Mutex, MutexGuard};
 
+pub use chunks::{Area, CHUNK_BYTES, slot_bytes};
+use chunks::{Chunks, Slot};
 use crossbeam_queue::ArrayQueue;
 use xsan_formats::units::PAGE_SIZE;
-
-/// Slot size of each class. Every size is whole pages, so each slot is page-aligned.
-pub const CLASS_BYTES: [usize; 4] = [PAGE_SIZE, 16 * 1024, 128 * 1024, 1024 * 1024 + 64 * 1024];
-
-/// Share of the arena for each class, in percent.
-const CLASS_PERCENT: [usize; 4] = [25, 15, 20, 40];
-
-/// Returns the smallest class whose slots hold `length` bytes.
-///
-/// # Panics
-/// Panics if `length` is 0 or larger than the largest class.
-pub fn size_class(length: usize) -> usize {
-    assert!(length > 0);
-    let smallest = CLASS_BYTES.iter().position(|bytes| length <= *bytes);
-    smallest.expect("payloads are at most as large as the largest class")
-}
-
-const _: () = assert!(CLASS_PERCENT[0] + CLASS_PERCENT[1] + CLASS_PERCENT[2] + CLASS_PERCENT[3] == 100);
-
-struct Class {
-    bytes: usize,
-    first_slot: u32,
-    /// Offset of the first slot in the arena.
-    offset: usize,
-    slots: usize,
-    free: ArrayQueue<u32>,
-}
 
 /// Purpose of an allocation. Each purpose leaves some buffers free for the purposes listed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +54,7 @@ pub enum Claim {
 }
 
 impl Claim {
-    /// Eighths of each class that stay free for later claims.
+    /// Eighths of each area that stay free for later claims.
     /// The last eighth is for journal, destage and replies.
     const fn leaves_eighths(self) -> usize {
         match self {
@@ -83,11 +62,6 @@ impl Claim {
             Self::Request => 2,
             Self::Replication => 1,
         }
-    }
-
-    /// Number of a class's `slots` that stay free for later claims.
-    pub const fn leaves(self, slots: usize) -> usize {
-        slots * self.leaves_eighths() / 8
     }
 }
 
@@ -124,19 +98,23 @@ impl Overflow {
     }
 }
 
-/// One arena and its free lists. It is leaked on purpose, so that handles are `'static`.
+/// One arena and its slots. It is leaked on purpose, so that handles are `'static`.
 pub struct BufferPool {
     base: *mut u8,
     bytes: usize,
-    classes: [Class; CLASS_BYTES.len()],
-    /// Number of handles to each slot.
+    /// Only allocations take this lock, and a shard allocates from its own pool.
+    chunks: Mutex<Chunks>,
+    /// The slots that any thread has freed since the last allocation.
+    freed: ArrayQueue<Slot>,
+    /// Number of handles to the slot that begins at each page.
     references: Box<[AtomicU32]>,
+    refused_requests: AtomicU64,
 }
 
 // SAFETY: `base` points to a mapping that is never unmapped.
-// The lock-free lists give each slot to one `BufferMut`, or to several `Buffer`s that only read.
+// Each slot belongs to one `BufferMut`, or to several `Buffer`s that only read.
 unsafe impl Send for BufferPool {}
-// SAFETY: as for `Send`; all shared state is atomic.
+// SAFETY: as for `Send`; all shared state is atomic or locked.
 unsafe impl Sync for BufferPool {}
 
 impl BufferPool {
@@ -146,35 +124,19 @@ impl BufferPool {
     /// The memory must stay mapped read-write until the process ends, and nothing else may use it.
     ///
     /// # Panics
-    /// Panics if `bytes` is too small for one slot of each class, or if `base` is not aligned.
+    /// Panics if `bytes` is less than `CHUNK_BYTES`, or if `base` is not aligned.
     pub unsafe fn from_memory(base: *mut u8, bytes: usize) -> &'static Self {
-        // SAFETY: the caller keeps the same promises.
-        unsafe { Self::with_shares(base, bytes, CLASS_PERCENT) }
-    }
-
-    /// Like `from_memory`, with the given share of each class in percent.
-    ///
-    /// # Safety
-    /// The same as for `from_memory`.
-    unsafe fn with_shares(base: *mut u8, bytes: usize, shares: [usize; CLASS_BYTES.len()]) -> &'static Self {
         assert!((base as usize).is_multiple_of(PAGE_SIZE));
-        let (mut first_slot, mut offset) = (0, 0);
-        let classes = std::array::from_fn(|index| {
-            let slot_bytes = CLASS_BYTES[index];
-            let count = bytes / 100 * shares[index] / slot_bytes;
-            assert!(count > 0 || shares[index] == 0, "an arena of {bytes} bytes has no slot of {slot_bytes}");
-            let free = ArrayQueue::new(count.max(1));
-            for slot in 0..count as u32 {
-                free.push(first_slot + slot).expect("the free list has room for `count` slots");
-            }
-            let class = Class { bytes: slot_bytes, first_slot, offset, slots: count, free };
-            first_slot += count as u32;
-            offset += count * slot_bytes;
-            class
-        });
-        assert!(offset <= bytes);
-        let references = (0..first_slot).map(|_| AtomicU32::new(0)).collect();
-        Box::leak(Box::new(Self { base, bytes, classes, references }))
+        assert!(bytes >= CHUNK_BYTES);
+        let pages = u32::try_from(bytes / PAGE_SIZE).expect("an arena has less than 16 TiB");
+        Box::leak(Box::new(Self {
+            base,
+            bytes,
+            chunks: Mutex::new(Chunks::new(bytes / CHUNK_BYTES)),
+            freed: ArrayQueue::new(pages as usize),
+            references: (0..pages).map(|_| AtomicU32::new(0)).collect(),
+            refused_requests: AtomicU64::new(0),
+        }))
     }
 
     /// Creates a pool from memory that belongs to it alone.
@@ -210,16 +172,12 @@ impl BufferPool {
         Ok(unsafe { Self::from_memory(base, bytes) })
     }
 
-    /// Creates a pool of single pages in new anonymous memory. Only pages that were used take memory.
+    /// Like `mapped`, for many buffers of one page.
     ///
     /// # Errors
     /// Fails if the memory cannot be mapped.
     pub fn of_pages(bytes: usize) -> io::Result<&'static Self> {
-        let base = map_memory(bytes)?;
-        // SAFETY: the memory was mapped above for this pool alone.
-        let pool = unsafe { Self::with_shares(base, bytes, [100, 0, 0, 0]) };
-        pool.prefer_huge_pages();
-        Ok(pool)
+        Self::mapped(bytes.next_multiple_of(CHUNK_BYTES)).inspect(|pool| pool.prefer_huge_pages())
     }
 
     /// Address and size of the whole arena, for registration with a ring.
@@ -232,31 +190,51 @@ impl BufferPool {
     /// Without a buffer, the caller stops reading its socket or answers `Busy`.
     ///
     /// # Panics
-    /// Panics if `length` is 0 or larger than the largest class.
+    /// Panics if `length` is 0 or more than `CHUNK_BYTES`.
     pub fn alloc(&'static self, length: usize) -> Option<BufferMut> {
-        let slot = self.classes[size_class(length)..].iter().find_map(|class| class.free.pop())?;
-        Some(self.handle(slot, length))
+        self.take(length, 0)
     }
 
-    /// Like [`BufferPool::alloc`], but leaves the slots free that `claim` must leave in each class.
+    /// Like [`BufferPool::alloc`], but leaves the memory free that `claim` must leave.
     ///
     /// # Panics
     /// Panics like [`BufferPool::alloc`].
     pub fn alloc_for(&'static self, claim: Claim, length: usize) -> Option<BufferMut> {
-        let reserve = |class: &Class| claim.leaves(class.slots);
-        let mut classes =
-            self.classes[size_class(length)..].iter().filter(|class| class.free.len() > reserve(class));
-        let slot = classes.find_map(|class| class.free.pop())?;
-        Some(self.handle(slot, length))
+        let buffer = self.take(length, claim.leaves_eighths());
+        if buffer.is_none() && claim == Claim::Request {
+            self.refused_requests.fetch_add(1, Ordering::Relaxed);
+        }
+        buffer
     }
 
-    fn handle(&'static self, slot: u32, length: usize) -> BufferMut {
-        let before = self.references[slot as usize].swap(1, Ordering::Relaxed);
-        assert!(before == 0, "a free slot had {before} handles");
-        BufferMut { pool: self, slot, length }
+    /// The number of allocations for `Claim::Request` that have failed.
+    pub fn refused_requests(&self) -> u64 {
+        self.refused_requests.load(Ordering::Relaxed)
     }
 
-    /// Asks the kernel for huge pages. Buffers are used in turn, so with small pages almost each one misses the TLB.
+    /// The bytes of an area that a claim may use. `None` stands for the last claim.
+    pub fn room_for(&self, claim: Option<Claim>, area: Area) -> usize {
+        area.chunks(self.bytes / CHUNK_BYTES, claim.map_or(0, Claim::leaves_eighths)).len() * CHUNK_BYTES
+    }
+
+    fn chunks(&self) -> MutexGuard<'_, Chunks> {
+        let mut chunks = self.chunks.lock().expect("a panic ends the process");
+        // `is_empty` needs no fence, unlike a `pop` that finds nothing.
+        while !self.freed.is_empty() {
+            chunks.give_back(self.freed.pop().expect("only the owner of the lock takes slots"));
+        }
+        chunks
+    }
+
+    fn take(&'static self, length: usize, left_eighths: usize) -> Option<BufferMut> {
+        let slot = self.chunks().take(length, left_eighths)?;
+        let handles = self.handles(slot);
+        assert!(handles.load(Ordering::Relaxed) == 0, "a free slot has handles");
+        handles.store(1, Ordering::Relaxed);
+        Some(BufferMut { pool: self, slot, length })
+    }
+
+    /// Asks the kernel for huge pages. With small ones, many buffers miss the TLB.
     fn prefer_huge_pages(&self) {
         // SAFETY: the range is the arena, and the call changes no content.
         unsafe { libc::madvise(self.base.cast(), self.bytes, libc::MADV_HUGEPAGE) };
@@ -275,45 +253,46 @@ impl BufferPool {
         }
     }
 
-    /// Gives the memory of free slots back to the kernel. The pool must not be registered with a ring.
-    pub fn release_free_memory(&'static self) {
-        for class in &self.classes {
-            let slots: Vec<u32> = std::iter::from_fn(|| class.free.pop()).collect();
-            for slot in slots {
-                let mut buffer = self.handle(slot, class.bytes);
-                // SAFETY: the range is whole pages, and this is their only handle. They read as zeroes afterwards.
-                unsafe { libc::madvise(buffer.as_mut_ptr().cast(), class.bytes, libc::MADV_DONTNEED) };
-            }
+    /// Gives the memory of empty chunks back to the kernel. The pool must not be registered with a ring.
+    pub fn release_free_memory(&self) {
+        for index in self.chunks().empty() {
+            // SAFETY: the range is whole pages without a handle, and the lock is held. They read as zeroes afterwards.
+            unsafe {
+                libc::madvise(self.base.add(index * CHUNK_BYTES).cast(), CHUNK_BYTES, libc::MADV_DONTNEED)
+            };
         }
     }
 
-    /// Number of free slots and of all slots, for each class.
-    pub fn occupancy(&self) -> [(usize, usize); CLASS_BYTES.len()] {
-        std::array::from_fn(|index| (self.classes[index].free.len(), self.classes[index].slots))
+    /// The bytes of all slots that have a handle.
+    pub fn used_bytes(&self) -> usize {
+        self.chunks().taken_bytes()
     }
 
-    fn class_of(&self, slot: u32) -> &Class {
-        let index = self.classes.partition_point(|class| class.first_slot <= slot) - 1;
-        &self.classes[index]
+    /// The bytes of the chunks in which no slot has a handle.
+    pub fn empty_bytes(&self) -> usize {
+        self.chunks().empty().count() * CHUNK_BYTES
     }
 
-    fn slot_pointer(&self, slot: u32) -> *mut u8 {
-        let class = self.class_of(slot);
-        // SAFETY: every slot number lies within the arena.
-        unsafe { self.base.add(class.offset + (slot - class.first_slot) as usize * class.bytes) }
+    fn handles(&self, slot: Slot) -> &AtomicU32 {
+        &self.references[slot.first as usize]
     }
 
-    fn release(&self, slot: u32) {
-        if self.references[slot as usize].fetch_sub(1, Ordering::Release) == 1 {
+    fn slot_pointer(&self, slot: Slot) -> *mut u8 {
+        // SAFETY: every slot lies within the arena.
+        unsafe { self.base.add(slot.first as usize * PAGE_SIZE) }
+    }
+
+    fn release(&self, slot: Slot) {
+        if self.handles(slot).fetch_sub(1, Ordering::Release) == 1 {
             fence(Ordering::Acquire);
-            self.class_of(slot).free.push(slot).expect("a slot is on the free list at most once");
+            self.freed.push(slot).expect("a slot is freed once, and the queue has room for each page");
         }
     }
 }
 
 impl fmt::Debug for BufferPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BufferPool").field("bytes", &self.bytes).field("free", &self.occupancy()).finish()
+        f.debug_struct("BufferPool").field("bytes", &self.bytes).field("used", &self.used_bytes()).finish()
     }
 }
 
@@ -336,7 +315,7 @@ fn map_memory(bytes: usize) -> io::Result<*mut u8> {
 /// The only handle to a slot. It may write to the slot.
 pub struct BufferMut {
     pool: &'static BufferPool,
-    slot: u32,
+    slot: Slot,
     length: usize,
 }
 
@@ -357,7 +336,7 @@ impl BufferMut {
 
     /// Size of the slot, up to which the buffer can grow.
     pub fn capacity(&self) -> usize {
-        self.pool.class_of(self.slot).bytes
+        usize::from(self.slot.pages) * PAGE_SIZE
     }
 
     /// Changes the length within the capacity. Bytes past the old end are undefined.
@@ -409,7 +388,7 @@ impl fmt::Debug for BufferMut {
 /// A shared, read-only part of a slot.
 pub struct Buffer {
     pool: &'static BufferPool,
-    slot: u32,
+    slot: Slot,
     offset: u32,
     length: u32,
 }
@@ -438,12 +417,12 @@ impl Buffer {
 
     /// Size of the slot, which stays allocated while this handle exists.
     pub fn held_bytes(&self) -> usize {
-        self.pool.class_of(self.slot).bytes
+        usize::from(self.slot.pages) * PAGE_SIZE
     }
 
     /// Returns a writable handle, if this is the only handle and starts at the slot's start.
     pub fn try_into_mut(self) -> Result<BufferMut, Self> {
-        if self.offset != 0 || self.pool.references[self.slot as usize].load(Ordering::Acquire) != 1 {
+        if self.offset != 0 || self.pool.handles(self.slot).load(Ordering::Acquire) != 1 {
             return Err(self);
         }
         let buffer = BufferMut { pool: self.pool, slot: self.slot, length: self.length as usize };
@@ -454,7 +433,7 @@ impl Buffer {
 
 impl Clone for Buffer {
     fn clone(&self) -> Self {
-        self.pool.references[self.slot as usize].fetch_add(1, Ordering::Relaxed);
+        self.pool.handles(self.slot).fetch_add(1, Ordering::Relaxed);
         Self { pool: self.pool, slot: self.slot, offset: self.offset, length: self.length }
     }
 }
@@ -487,72 +466,62 @@ mod tests {
     #[test]
     fn a_slot_is_free_after_its_last_handle_is_dropped() {
         let pool = BufferPool::anonymous(16 << 20);
-        let free = pool.occupancy();
         let mut buffer = pool.alloc(PAGE_SIZE).unwrap();
         buffer.fill(7);
         let shared = buffer.freeze();
         let part = shared.slice(10..20);
         assert_eq!(part.held_bytes(), PAGE_SIZE);
         drop(shared);
-        assert_ne!(pool.occupancy(), free);
+        assert_eq!(pool.used_bytes(), PAGE_SIZE);
         assert_eq!(&*part, &[7; 10]);
-        drop(part);
-        assert_eq!(pool.occupancy(), free);
+        std::thread::spawn(|| drop(part)).join().unwrap();
+        assert_eq!(pool.used_bytes(), 0);
     }
 
     #[test]
     fn an_exhausted_pool_returns_none_until_a_buffer_is_free() {
         let pool = BufferPool::anonymous(16 << 20);
         let mut all = Vec::new();
-        while let Some(buffer) = pool.alloc(CLASS_BYTES[3]) {
+        while let Some(buffer) = pool.alloc(CHUNK_BYTES) {
             assert!((buffer.as_ptr() as usize).is_multiple_of(PAGE_SIZE));
             all.push(buffer);
         }
-        assert_eq!(all.len(), pool.occupancy()[3].1);
+        assert_eq!(all.len() * CHUNK_BYTES, pool.room_for(None, Area::Large));
+        assert!(pool.alloc_for(Claim::Client, 1).is_some(), "large buffers leave room for small ones");
         all.pop();
-        assert!(pool.alloc(CLASS_BYTES[3]).is_some());
-    }
-
-    #[test]
-    fn a_pool_of_pages_has_nothing_else() {
-        let pool = BufferPool::of_pages(1 << 20).unwrap();
-        let pages = pool.occupancy()[0].1;
-        assert!(pages > 250);
-        assert_eq!(pool.occupancy(), [(pages, pages), (0, 0), (0, 0), (0, 0)]);
-        let taken: Vec<BufferMut> = std::iter::from_fn(|| pool.alloc(PAGE_SIZE)).collect();
-        assert_eq!(taken.len(), pages);
+        assert!(pool.alloc(CHUNK_BYTES).is_some());
     }
 
     #[test]
     fn every_claim_leaves_slots_for_the_next() {
-        let pool = BufferPool::anonymous(64 << 20);
+        let pool = BufferPool::anonymous(64 * CHUNK_BYTES);
         let mut all = Vec::new();
         for (claim, eighths) in [(Claim::Client, 4), (Claim::Request, 2), (Claim::Replication, 1)] {
             while let Some(buffer) = pool.alloc_for(claim, 1) {
                 all.push(buffer);
             }
-            assert!(pool.occupancy().iter().all(|(free, slots)| *free == slots * eighths / 8), "{claim:?}");
+            assert_eq!(pool.empty_bytes(), 8 * eighths * CHUNK_BYTES, "{claim:?}");
         }
-        assert!(pool.alloc(1).is_some());
+        assert!(pool.alloc(CHUNK_BYTES).is_some());
+        assert_eq!(pool.refused_requests(), 1);
     }
 
     #[test]
     fn overflow_grows_to_its_limit() {
         let overflow = Overflow::default();
         let mut all = Vec::new();
-        while let Some(buffer) = overflow.alloc(CLASS_BYTES[3]) {
+        while let Some(buffer) = overflow.alloc(CHUNK_BYTES) {
             all.push(buffer);
         }
         assert_eq!(overflow.0.borrow().len(), Overflow::ARENAS_MAX);
         all.pop();
-        assert!(overflow.alloc(CLASS_BYTES[3]).is_some());
+        assert!(overflow.alloc(CHUNK_BYTES).is_some());
     }
 
     #[test]
-    fn small_requests_use_larger_classes_when_theirs_is_full() {
-        let pool = BufferPool::anonymous(16 << 20);
-        let (small, _) = pool.occupancy()[0];
-        let held: Vec<_> = (0..=small).map(|_| pool.alloc(1).unwrap()).collect();
-        assert_eq!(held.last().unwrap().capacity(), CLASS_BYTES[1]);
+    fn small_requests_use_larger_slots_when_no_chunk_is_empty() {
+        let pool = BufferPool::anonymous(CHUNK_BYTES);
+        let _first = pool.alloc(4 * PAGE_SIZE).unwrap();
+        assert_eq!(pool.alloc(1).unwrap().capacity(), 4 * PAGE_SIZE);
     }
 }

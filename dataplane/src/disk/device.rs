@@ -15,7 +15,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use xsan_formats::error::Code;
@@ -103,6 +104,9 @@ pub struct FileDevice {
     is_file: bool,
     /// Unset: the cache is volatile.
     write_cache: OnceLock<WriteCache>,
+    /// Held while the cache is declared, which the stores of a divided device do on different threads.
+    declaring: Mutex<()>,
+    has_failed: AtomicBool,
 }
 
 impl FileDevice {
@@ -161,7 +165,17 @@ impl FileDevice {
             .then(|| WriteCache::of_block_device(&file))
             .filter(|cache| *cache != WriteCache::Volatile);
         let write_cache = reported.map_or_else(OnceLock::new, OnceLock::from);
-        Ok(Self { file, path, size_bytes, created, is_file, write_cache })
+        let (declaring, has_failed) = Default::default();
+        Ok(Self { file, path, size_bytes, created, is_file, write_cache, declaring, has_failed })
+    }
+
+    /// A write or a flush has failed, or the device is disconnected.
+    pub fn on_failure(&self) {
+        self.has_failed.store(true, Ordering::SeqCst);
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::SeqCst)
     }
 
     pub fn write_cache(&self) -> &WriteCache {
@@ -182,6 +196,7 @@ impl FileDevice {
     /// # Errors
     /// 8 `ConfigInvalid`: the file system or a layer below needs flushes. 209 `DeviceUnusable`: a write fails.
     pub fn declare_write_through(&self) -> Result<(), DeviceError> {
+        let _only_caller = self.declaring.lock();
         if !self.is_write_through() {
             write_cache::check_not_stacked(&self.file)
                 .and_then(|()| if self.is_file { self.write_unwritten() } else { Ok(()) })
@@ -276,19 +291,19 @@ impl Device for FileDevice {
     fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
         self.check_range(offset, buffer.len());
         if is_aligned(buffer) {
-            return self.file.write_all_at(buffer, offset);
+            return self.file.write_all_at(buffer, offset).inspect_err(|_| self.on_failure());
         }
         let mut bounce = Bounce::new(buffer.len());
         for (index, part) in buffer.chunks(BOUNCE_BYTES).enumerate() {
             let aligned = bounce.aligned(part.len());
             aligned.copy_from_slice(part);
-            self.file.write_all_at(aligned, offset + (index * BOUNCE_BYTES) as u64)?;
+            self.write_at(offset + (index * BOUNCE_BYTES) as u64, aligned)?;
         }
         Ok(())
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file.sync_data().inspect_err(|_| self.on_failure())
     }
 }
 

@@ -270,7 +270,7 @@ mod tests {
     #[test]
     fn parts_are_sent_in_order_after_any_partial_write() {
         let pool = BufferPool::anonymous(16 << 20);
-        let free = pool.occupancy();
+        let used = pool.used_bytes();
         for step in [1, 7, 4096, 100_000, usize::MAX] {
             let mut gather = Gather::default();
             for _ in 0..2 {
@@ -288,7 +288,7 @@ mod tests {
                 gather.clear();
                 assert!(gather.is_empty());
             }
-            assert_eq!(pool.occupancy(), free);
+            assert_eq!(pool.used_bytes(), used);
         }
     }
 

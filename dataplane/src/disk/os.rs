@@ -188,6 +188,16 @@ pub fn numa_nodes(addresses: &[usize]) -> Vec<usize> {
 /// SIGTERM, SIGINT and SIGHUP, which are blocked in all threads.
 pub struct Signals(libc::sigset_t);
 
+/// Removes variables from the environment.
+///
+/// # Panics
+/// Panics if the process has another thread, which could read the environment meanwhile.
+pub fn remove_variables(names: &[&str]) {
+    assert!(std::fs::read_dir("/proc/self/task").map_or(1, Iterator::count) == 1);
+    // SAFETY: no other thread exists.
+    names.iter().for_each(|name| unsafe { std::env::remove_var(name) });
+}
+
 /// Blocks these signals in this thread and in every thread that it starts. [`Signals::wait`] receives them.
 pub fn block_signals() -> Signals {
     // SAFETY: an all-zero sigset_t is a valid value of the plain struct.

@@ -1,6 +1,6 @@
 //! Region: the part of a device that one store uses for one purpose, with its cipher if it has one.
 //!
-//! A store sees a region as a device that begins at offset 0. Several stores may have regions of one cache device.
+//! A store sees a region as a device that begins at offset 0. Several stores may have regions of one device.
 //!
 //! Invariant: no operation of a region reaches another part of its device.
 
@@ -20,6 +20,8 @@ pub struct Region {
     extent: Extent,
     /// The cipher, and the offset from which it applies.
     cipher: Option<(Arc<Cipher>, u64)>,
+    /// It is the capacity of a store on a divided device.
+    is_part: bool,
 }
 
 impl Region {
@@ -31,7 +33,21 @@ impl Region {
     /// Panics if the device ends before the region.
     pub fn new(file: &Arc<FileDevice>, extent: Extent) -> Self {
         assert!(extent.end() <= file.size_bytes());
-        Self { file: file.clone(), extent, cipher: None }
+        Self { file: file.clone(), extent, cipher: None, is_part: false }
+    }
+
+    /// Like `new`, for a store of a divided device.
+    pub fn part(file: &Arc<FileDevice>, extent: Extent) -> Self {
+        Self { is_part: true, ..Self::new(file, extent) }
+    }
+
+    pub const fn is_part(&self) -> bool {
+        self.is_part
+    }
+
+    /// Whether the store must fail, because one on its device has. They share a cache, which may have lost writes of all.
+    pub fn has_failed_sibling(&self) -> bool {
+        self.is_part && self.file.has_failed()
     }
 
     /// Encrypts all but the first `plain_bytes`.

@@ -9,6 +9,7 @@
 //! - The ring owns every buffer of an operation until the kernel has completed the operation.
 //! - Every action ends in exactly one completion.
 //! - A partial transfer continues with the rest. A transfer that moves nothing is an error.
+//! - After a failure on a divided device, no write or flush of its stores succeeds.
 //! - The kernel has at most `depth` operations of each region, so a slow device does not block the others.
 
 mod encrypted;
@@ -247,6 +248,11 @@ impl DiskRing {
         (self.slots[slot].is_retired, self.has_retired) = (true, true);
     }
 
+    /// See [`Region::has_failed_sibling`].
+    pub fn has_failed_sibling(&self, slot: usize) -> bool {
+        self.slots[slot].region.as_ref().is_some_and(Region::has_failed_sibling)
+    }
+
     /// Whether a retired region may still have operations.
     pub const fn has_retired(&self) -> bool {
         self.has_retired
@@ -441,6 +447,12 @@ impl DiskRing {
             Some((errno, _)) => Some(errno),
             None => failed,
         };
+        let region = self.slots[operation.device].region.as_ref().expect("the slot has a region");
+        let is_stored = matches!(operation.work, Work::Write { .. } | Work::Flush);
+        if failed.is_some_and(|errno| is_stored || errno == DiskError::DISCONNECTED.errno) {
+            region.file().on_failure();
+        }
+        let failed = failed.or((is_stored && region.has_failed_sibling()).then_some(libc::EIO));
         let operation = self.operations[index as usize].take().expect("the operation was found above");
         self.free.push(index);
         let length = operation.length as u64;
@@ -450,9 +462,7 @@ impl DiskRing {
                 Err(DiskError { errno })
             }
             (None, Work::Read(mut buffer)) => {
-                if let Some(region) =
-                    self.slots[operation.device].region.as_ref().filter(|region| region.cipher().is_some())
-                {
+                if region.cipher().is_some() {
                     region.decrypt(operation.offset - region.extent().offset, &mut buffer);
                 }
                 self.counters.reads += 1;

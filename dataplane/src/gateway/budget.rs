@@ -6,10 +6,10 @@
 //! So the budget also bounds a client that does not read its replies.
 //!
 //! Fair shares
-//! - Buffers are counted in slots, because a buffer takes a whole slot however few bytes it holds.
-//! - All connections of a gateway share a part of the slots of each size class.
-//! - A connection gets more slots only while it holds at most as many as are free.
-//!   A single connection thus gets half of the slots, two get a third each, and the next always finds some.
+//! - A buffer counts with its whole slot, however few bytes it holds.
+//! - Small and large buffers are two classes. All connections of a gateway share a part of each.
+//! - A connection gets more slots only while it holds at most as many bytes as are free, or three times that if it is alone.
+//!   A single connection thus gets three quarters, two get a third each, and the next always finds some.
 //! - A starving connection waits for slots of a class in which it holds none.
 //!   Starving connections are served first, in the order of arrival.
 //!
@@ -22,7 +22,7 @@
 //!
 //! Claims on the shard's buffers
 //! - A shard has one pool of buffers, and every allocation names its purpose (`disk::buffers::Claim`).
-//! - Payloads that a gateway receives leave half of each size class free for the later steps of a write.
+//! - Payloads that a gateway receives leave half of each class free for the later steps of a write.
 //!   Requests and reads at a primary leave a quarter free, and replication leaves an eighth.
 //!   Journal heads, destage and replies may take the last buffer.
 //! - A gateway without buffers waits. A primary without buffers answers Busy, and the gateway retries.
@@ -35,8 +35,8 @@
 //! - Rejected: a larger pool, because it only delays the deadlock.
 //!
 //! Invariants
-//! - `bytes`, `slots` and `operations` are the sums over all existing permits.
-//! - All connections together hold at most `slots_max` slots of a class.
+//! - `bytes` and `operations` are the sums over all existing permits.
+//! - All connections together hold at most `bytes_max` of a class.
 //!   The exception is a single operation larger than that, which runs alone.
 //!
 //! Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998.
@@ -52,29 +52,28 @@ use std::time::Duration;
 
 use self::share::QueuePlace;
 pub use self::share::Share;
-use crate::disk::buffers::{BufferMut, BufferPool, CLASS_BYTES, Claim, size_class};
+use crate::disk::buffers::{Area, BufferMut, BufferPool, Claim, slot_bytes};
 use crate::volume::request::Segment;
 
 /// Wait before the next attempt to allocate from an exhausted pool.
 const POOL_RETRY: Duration = Duration::from_millis(1);
 
-/// Number of pool buffers that one operation takes, all of one size class.
+/// A connection that is alone may hold this many times the free bytes.
+const ALONE_FACTOR: usize = 3;
+
+/// The pool buffers that one operation takes, all of one class.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     class: usize,
-    count: usize,
+    bytes: usize,
 }
 
 impl Slots {
-    pub const NONE: Self = Self { class: 0, count: 0 };
+    pub const NONE: Self = Self { class: 0, bytes: 0 };
 
     /// `count` buffers of up to `length` bytes each.
     pub fn new(count: usize, length: usize) -> Self {
-        Self { class: size_class(length), count }
-    }
-
-    const fn bytes(self) -> usize {
-        self.count * CLASS_BYTES[self.class]
+        Self { class: Area::of(length) as usize, bytes: count * slot_bytes(length) }
     }
 }
 
@@ -83,7 +82,8 @@ pub struct Budget {
     operations_max: usize,
     bytes: Cell<usize>,
     operations: Cell<usize>,
-    slots: [Cell<usize>; CLASS_BYTES.len()],
+    /// The bytes of each class that are in the shard's pool.
+    held: [Cell<usize>; Area::ALL.len()],
     /// One operation has spare memory.
     has_spare: Cell<bool>,
     share: Rc<Share>,
@@ -106,7 +106,7 @@ impl Budget {
             operations_max,
             bytes: Cell::new(0),
             operations: Cell::new(0),
-            slots: Default::default(),
+            held: Default::default(),
             has_spare: Cell::new(false),
             share,
             waiters: RefCell::default(),
@@ -128,13 +128,13 @@ impl Budget {
                 wait_for_own();
                 return Poll::Pending;
             }
-            if slots.count == 0 || self.may_take(slots, &place) {
+            if slots.bytes == 0 || self.may_take(slots, &place) {
                 return Poll::Ready(None);
             }
-            let starves = self.slots[slots.class].get() == 0 && !self.has_spare.get();
+            let starves = self.held[slots.class].get() == 0 && !self.has_spare.get();
             if starves
                 && place.is_first()
-                && let Some(spare) = self.share.spare_for(slots.class, slots.count)
+                && let Some(spare) = self.share.spare_for(slots.class, slots.bytes)
             {
                 return Poll::Ready(Some(spare));
             }
@@ -152,28 +152,29 @@ impl Budget {
             Poll::Pending
         })
         .await;
-        self.bytes.set(self.bytes.get() + slots.bytes());
+        self.bytes.set(self.bytes.get() + slots.bytes);
         self.operations.set(self.operations.get() + 1);
         if spare.is_some() {
             self.has_spare.set(true);
-            class.spare_slots.update(|held| held + slots.count);
+            class.spare_bytes.update(|held| held + slots.bytes);
         } else {
-            self.slots[slots.class].update(|held| held + slots.count);
-            class.slots.update(|held| held + slots.count);
+            self.held[slots.class].update(|held| held + slots.bytes);
+            class.bytes.update(|held| held + slots.bytes);
         }
         Permit { budget: Rc::clone(self), slots, spare }
     }
 
     /// Whether the limits of this connection alone leave room.
     fn has_room(&self, slots: Slots) -> bool {
-        let fits = self.bytes.get() + slots.bytes() <= self.bytes_max || self.bytes.get() == 0;
+        let fits = self.bytes.get() + slots.bytes <= self.bytes_max || self.bytes.get() == 0;
         fits && self.operations.get() < self.operations_max
     }
 
     /// Whether the slots held by other connections leave room, and no starving connection comes first.
     fn may_take(&self, slots: Slots, place: &QueuePlace) -> bool {
-        let held = self.slots[slots.class].get();
-        let fits = held + slots.count <= place.class.free() || place.class.slots.get() == 0;
+        let (held, of_all) = (self.held[slots.class].get(), place.class.bytes.get());
+        let factor = if held == of_all { ALONE_FACTOR } else { 1 };
+        let fits = held / factor + slots.bytes <= place.class.free() || of_all == 0;
         fits && place.is_first()
     }
 
@@ -183,7 +184,7 @@ impl Budget {
 
     /// The first connection that starves for a class of which this connection holds slots.
     pub fn first_starving(&self) -> Option<u64> {
-        let mut classes = self.slots.iter().zip(&self.share.classes);
+        let mut classes = self.held.iter().zip(&self.share.classes);
         classes.find_map(|(held, class)| {
             class.first_starving().filter(|_| held.get() > 0 || self.has_spare.get())
         })
@@ -208,18 +209,18 @@ impl Budget {
 
     fn release(&self, operations: usize, slots: Slots, is_spare: bool) {
         self.operations.set(self.operations.get() - operations);
-        self.bytes.set(self.bytes.get() - slots.bytes());
+        self.bytes.set(self.bytes.get() - slots.bytes);
         let class = &self.share.classes[slots.class];
         if is_spare {
             self.has_spare.set(false);
-            class.spare_slots.update(|held| held - slots.count);
+            class.spare_bytes.update(|held| held - slots.bytes);
         } else {
-            self.slots[slots.class].update(|held| held - slots.count);
-            class.slots.update(|held| held - slots.count);
+            self.held[slots.class].update(|held| held - slots.bytes);
+            class.bytes.update(|held| held - slots.bytes);
         }
         // Wakes all waiting operations in the order of arrival; each checks for itself whether it fits.
         self.waiters.borrow_mut().drain(..).for_each(Waker::wake);
-        if slots.count > 0 {
+        if slots.bytes > 0 {
             class.wake();
         }
     }
@@ -230,8 +231,16 @@ impl Permit {
     pub async fn buffer(&self, length: usize) -> BufferMut {
         let share = &self.budget.share;
         let from_pool = || share.pool.alloc_for(Claim::Client, length);
+        // Few buffers of a volume that cannot serve may be scattered over all chunks, for as long as its outage lasts.
+        let past_scattered = || {
+            let has_room =
+                share.pool.used_bytes() + length <= share.pool.room_for(Some(Claim::Client), Area::Large);
+            has_room.then(|| share.spare()?.alloc(length)).flatten()
+        };
         loop {
-            if let Some(buffer) = self.spare.map_or_else(from_pool, |spare| spare.alloc(length)) {
+            if let Some(buffer) =
+                self.spare.map_or_else(|| from_pool().or_else(past_scattered), |spare| spare.alloc(length))
+            {
                 return buffer;
             }
             share.counters.pool_waits.fetch_add(1, Ordering::Relaxed);

@@ -63,7 +63,7 @@ pub use context::Stores;
 pub use driver::{Driver, Output, StoreTable};
 pub use frames::is_content;
 pub use keeper::unreachable_reply;
-pub use pace::Weights;
+pub use pace::{Weights, Workload};
 pub use scrubber::{ScrubFindings, ScrubOrder, ScrubOutcome, ScrubStatus};
 pub use status::{Counters, MissingFragments, ReplicationStatus, SlowMember, Stage};
 pub use usage::{LayerUsage, StoredUsage, UsagePart};
@@ -298,6 +298,11 @@ impl Replication {
     /// Sets the shares of rebuilds and scrubs beside busy clients.
     pub const fn set_weights(&mut self, weights: Weights) {
         self.shared.pace.weights = weights;
+    }
+
+    /// Adapts the lowest rates of rebuilds and scrubs to their deadlines.
+    pub fn set_workload(&mut self, workload: Workload) {
+        self.shared.pace.floors = self.shared.pace.floors.next(workload);
     }
 
     /// Replaces the orders to scrub groups. A running scrub whose order is not repeated ends.

@@ -11,6 +11,7 @@
 //! - After two seconds without client operations, there is no limit.
 //! - While a volume is behind its minimum (`volume::minimum`), the rate is `RATE_URGENT`.
 //! - At other times, a push of weight n counts as an n-th of its bytes. So its floor is n times as high.
+//! - A rebuild and a scrub also have a floor that follows from their deadline (`Floors`).
 //! - The reads of mirrors have the rate of a rebuild for themselves. So neither starves the other.
 //!
 //! Invariants
@@ -32,6 +33,7 @@
 mod harm;
 
 use harm::Harm;
+use xsan_formats::limits::REBUILD_SECONDS;
 
 const WINDOW_NS: u64 = 100_000_000;
 /// Rates in bytes per second.
@@ -102,9 +104,53 @@ impl Weights {
     }
 }
 
+/// The rates in bytes per second at which a shard's work ends in time. Clients cannot slow it below these.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Floors {
+    rebuild: u64,
+    scrub: u64,
+}
+
+/// The work of a shard's primaries.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Workload {
+    pub bytes: u64,
+    /// The bytes of groups that lack a replica, and are being copied.
+    pub degraded_bytes: u64,
+    /// The interval of deep scrubs. 0: there are none.
+    pub scrub_seconds: u64,
+    /// The bytes a second that the shard's devices can read.
+    pub device_rate: u64,
+}
+
+impl Floors {
+    /// Follows the workload. The floor of a rebuild does not fall with its rest, or it would never end.
+    #[must_use]
+    pub fn next(self, workload: Workload) -> Self {
+        // An eighth of the time is left for the windows without pushes.
+        let rate = |bytes: u64, seconds: u64| {
+            bytes.checked_div(seconds - seconds / 8).unwrap_or(0).min(workload.device_rate / 4)
+        };
+        let rebuild = match workload.degraded_bytes {
+            0 => 0,
+            bytes => self.rebuild.max(rate(bytes, REBUILD_SECONDS)),
+        };
+        Self { rebuild, scrub: rate(workload.bytes, workload.scrub_seconds) }
+    }
+
+    const fn of(self, work: Work) -> u64 {
+        match work {
+            Work::Rebuild => self.rebuild,
+            Work::Scrub => self.scrub,
+            Work::Merge | Work::Tier => 0,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Pace {
     pub weights: Weights,
+    pub floors: Floors,
     window: u64,
     harm: Harm,
     /// Whether the rate was halved in this window.
@@ -134,6 +180,7 @@ impl Default for Pace {
     fn default() -> Self {
         Self {
             weights: Weights::new(1, 1),
+            floors: Floors::default(),
             window: 0,
             harm: Harm::default(),
             halved: false,
@@ -186,8 +233,9 @@ impl Pace {
         }
         if granted {
             self.was_tier = is_tier;
-            let weight = if self.window < self.urgent_until { 1 } else { self.weights.of(work) };
-            self.allowance -= bytes.div_ceil(weight as usize) as i64;
+            let weighted = (self.rate * u64::from(self.weights.of(work))).max(self.floors.of(work));
+            let rate = if self.window < self.urgent_until { self.rate } else { weighted };
+            self.allowance -= (bytes as u64 * self.rate).div_ceil(rate) as i64;
             self.granted += bytes as u64;
         }
         granted

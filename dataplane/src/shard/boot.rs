@@ -147,7 +147,7 @@ impl Process {
         let shard_count = count as u16;
         let lease_until_ns = Arc::new(AtomicU64::new(0));
         let counters = Arc::new(nbd::Counters::default());
-        let vhost = vhost::Shards::new(count);
+        let vhost = vhost::Shards::new(cores.shards().iter().map(|thread| thread.numa_node).collect());
         let vhost = vhost.map_err(|source| BootError::System { what: "creating an eventfd", source })?;
         let (accounts, tenants) = (Accounts::default(), Arc::<Tenants>::default());
         let (ready, from_shards) = mpsc::channel();
@@ -159,11 +159,11 @@ impl Process {
         let incarnation = incarnation::next(&directory, wall_clock_ns())
             .map_err(|source| BootError::Path { path: directory.join(incarnation::FILE), source })?;
         let failures = Failures::new(directory.clone(), incarnation);
-        let failed_before = Arc::new(failures.failed_before().map_err(path_error)?);
         let ledger = recorder::start(&directory).map_err(path_error)?;
         let guard = open_trust(&config)?;
         let scratch = opening::scratch()?;
         let mut set = DeviceSet::new(config.clone(), cores.clone(), failures.clone(), scratch)?;
+        let failed_before = Arc::new(set.failed_before().map_err(path_error)?);
         let (device_commands, commands) = mpsc::channel();
         let process = map::DataProcess {
             incarnation,
@@ -435,6 +435,8 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         stopped: plan.stopped,
         reported_space: ReportedSpace::default(),
         reported_work_ns: Cell::new(0),
+        scrub_seconds: 0,
+        far_requests: 0,
         is_counting: false,
         scratch: Scratch::default(),
     }

@@ -36,6 +36,7 @@ pub enum Outcome {
     /// Pass the groups to scrub to every shard.
     Scrub {
         bytes_per_second: u64,
+        deep_seconds: u64,
         orders: Arc<[ScrubOrder]>,
         weights: Weights,
     },
@@ -319,7 +320,12 @@ impl Control {
                 };
                 let orders = wanted.orders.iter().map(order).collect();
                 let weights = Weights::new(wanted.rebuild_weight, wanted.scrub_weight);
-                Outcome::Scrub { bytes_per_second: wanted.bytes_per_second, orders, weights }
+                Outcome::Scrub {
+                    bytes_per_second: wanted.bytes_per_second,
+                    deep_seconds: wanted.deep_interval_seconds,
+                    orders,
+                    weights,
+                }
             }
             Some(Body::PerfStatsRequest(request)) => {
                 let proto::PerfStatsRequest { reset_volumes, skips_volumes, .. } = request;

@@ -10,11 +10,14 @@ mod changes;
 mod identify;
 mod keys;
 mod look;
+mod parts;
 mod rekey;
 mod replace;
 mod returns;
 mod survey;
 
+use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -49,14 +52,34 @@ struct Owner {
 #[derive(Debug)]
 struct Capacity {
     listed: Listed,
-    shard: ShardIndex,
-    /// `None` if the device is missing or blank.
+    /// The shard of each store.
+    shards: Vec<ShardIndex>,
+    /// That of the first store. `None` if the device is missing or blank.
     id: Option<StoreId>,
-    /// The capacity, and then the journal if it is on a cache device. Empty if they cannot be used.
-    regions: Vec<Region>,
+    /// The capacity of each store, and then the journal if it is on a cache device. Empty if they cannot be used.
+    regions: Vec<(StoreId, Region)>,
     read_cache: Option<(Arc<FileDevice>, Extent)>,
-    /// The store, if it has failed in this process and `returns` has closed it.
-    released: Option<map::Store>,
+    /// The stores that have failed in this process, and that `returns` has closed.
+    released: Vec<map::Store>,
+}
+
+impl Capacity {
+    const fn new(listed: Listed, shards: Vec<ShardIndex>, id: Option<StoreId>) -> Self {
+        Self { listed, shards, id, regions: Vec::new(), read_cache: None, released: Vec::new() }
+    }
+
+    fn shard_of(&self, store: StoreId) -> Option<ShardIndex> {
+        let index = self.id?.of_device(self.shards.len()).position(|own| own == store)?;
+        Some(self.shards[index])
+    }
+
+    fn has(&self, store: StoreId) -> bool {
+        self.shard_of(store).is_some()
+    }
+
+    fn file(&self) -> Option<&Arc<FileDevice>> {
+        self.regions.first().map(|(_, region)| region.file())
+    }
 }
 
 pub struct DeviceSet {
@@ -134,20 +157,38 @@ impl DeviceSet {
     /// # Errors
     /// The data directory is not writable.
     pub fn record_new(&mut self, opened: &[StoreId]) -> Result<(), BootError> {
-        let stores = self.capacities.iter().map(|one| (one.id.filter(|id| opened.contains(id)), &one.listed));
-        let all = stores.chain(self.caches.iter().map(|cache| (cache.device_id(), &cache.listed)));
-        let new = all.filter(|(id, _)| id.is_some_and(|id| self.identities.with_id(id).is_none()));
-        let new = Vec::from_iter(new.map(|(id, device)| KnownDevice {
+        let stores = self.capacities.iter().filter(|one| opened.iter().any(|store| one.has(*store)));
+        let stores = stores.map(|one| (one.id, &one.listed, one.shards.len() as u8));
+        let all = stores.chain(self.caches.iter().map(|cache| (cache.device_id(), &cache.listed, 1)));
+        let all = all.filter(|(id, ..)| id.is_some());
+        let all = all.map(|(id, device, stores)| KnownDevice {
             id,
             device: device.clone(),
             is_spared: false,
-        }));
+            stores,
+        });
+        let all = Vec::from_iter(all);
         self.change_identities(|identities| {
-            for known in new {
-                identities.retire(&known.device.path);
-                identities.known.push(known);
+            for found in all {
+                if let Some(known) = identities.known.iter_mut().find(|known| known.id == found.id) {
+                    known.stores = found.stores;
+                } else {
+                    identities.retire(&found.device.path);
+                    identities.known.push(found);
+                }
             }
         })
+    }
+
+    /// The stores that may lack writes after an earlier failure, with all others on their devices.
+    ///
+    /// # Errors
+    /// The data directory is not readable.
+    pub fn failed_before(&self) -> io::Result<BTreeSet<StoreId>> {
+        let recorded = self.failures.failed_before()?;
+        let devices =
+            self.identities.known.iter().filter(|known| known.store_ids().any(|id| recorded.contains(&id)));
+        Ok(&recorded | &devices.flat_map(KnownDevice::store_ids).collect())
     }
 
     /// Gives up the device at this path, which has left the list.
@@ -167,11 +208,11 @@ impl DeviceSet {
 
     /// The memory that the node needs with further capacity of this size.
     fn needs(&self, more_bytes: u64) -> Needs {
-        let regions = self.capacities.iter().filter_map(|capacity| capacity.regions.first());
+        let files = self.capacities.iter().filter_map(Capacity::file);
         Needs::of(
             &self.config.dataplane,
             self.cores.shards().len(),
-            regions.map(Region::size_bytes).sum::<u64>() + more_bytes,
+            files.map(|file| file.size_bytes()).sum::<u64>() + more_bytes,
         )
     }
 
@@ -186,20 +227,21 @@ impl DeviceSet {
         }
     }
 
-    /// Returns the shards for further devices. Those that are `leaving` count for no shard, and choose last.
-    fn shards_for(&self, new: &[&Listed], leaving: &[PathBuf]) -> Vec<ShardIndex> {
+    /// Returns the shards for further devices, each with its number of stores.
+    /// Those that are `leaving` count for no shard, and choose last.
+    fn shards_for(&self, new: &[(&Listed, u8)], leaving: &[PathBuf]) -> Vec<Vec<ShardIndex>> {
         let mut loads = vec![0; self.cores.shards().len()];
         let stays = |listed: &Listed| !leaving.contains(&listed.path);
-        for capacity in self.capacities.iter().filter(|capacity| stays(&capacity.listed)) {
-            loads[usize::from(capacity.shard.0)] += 1;
-        }
+        let staying = self.capacities.iter().filter(|capacity| stays(&capacity.listed));
+        staying.flat_map(|capacity| &capacity.shards).for_each(|shard| loads[usize::from(shard.0)] += 1);
         let mut shards = [true, false].map(|is_staying| {
-            let devices = new.iter().copied().filter(|listed| stays(listed) == is_staying);
+            let devices = new.iter().copied().filter(|(listed, _)| stays(listed) == is_staying);
             self.cores.assign(&mut loads, devices).into_iter()
         });
-        new.iter().filter_map(|listed| shards[usize::from(!stays(listed))].next()).collect()
+        new.iter().filter_map(|(listed, _)| shards[usize::from(!stays(listed))].next()).collect()
     }
 
+    /// The first store of each device. Only that can have its journal on a cache device.
     fn store_ids(&self) -> Vec<StoreId> {
         self.capacities.iter().filter_map(|capacity| capacity.id).collect()
     }
@@ -213,7 +255,7 @@ impl DeviceSet {
     ///
     /// The read cache of an encrypted store or cache device has a key that exists only in memory.
     fn divide_read_caches(&mut self) -> Vec<(ShardIndex, StoreId, Option<Region>)> {
-        let is_user = |capacity: &Capacity| !capacity.regions.is_empty() && self.uses_cache(&capacity.listed);
+        let is_user = |capacity: &Capacity| !capacity.regions.is_empty() && self.uses_cache(capacity);
         let users = Vec::from_iter(self.capacities.iter().map(is_user));
         let mut parts =
             caches::divide(&self.caches, users.iter().filter(|is_user| **is_user).count()).into_iter();
@@ -228,12 +270,12 @@ impl DeviceSet {
                 continue;
             };
             capacity.read_cache = place;
-            let is_encrypted = capacity.regions.first().is_some_and(|region| region.cipher().is_some())
+            let is_encrypted = capacity.regions.first().is_some_and(|(_, region)| region.cipher().is_some())
                 || self.caches.iter().any(|cache| cache.is_encrypted);
             let encrypt = |part: Region| {
                 if is_encrypted { part.encrypted(Cipher::new(cipher::random()), 0) } else { part }
             };
-            changed.push((capacity.shard, id, part.map(encrypt)));
+            changed.push((capacity.shards[0], id, part.map(encrypt)));
         }
         changed
     }

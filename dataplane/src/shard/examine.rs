@@ -52,7 +52,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
         findings.extend(examined.map(|found| found.unwrap_or_else(|refusal| refusal)));
     }
     findings.extend(config.storage.key_command.is_some().then(|| key(&config.storage)));
-    let proposal = Cores::new(config, Wish::Modest);
+    let proposal = Cores::new(config, Wish::Modest(&[]));
     let proposed = proposal.as_ref().ok().map(numbers);
     match if config.config_file.is_some() { Cores::configured(config) } else { proposal } {
         Ok(cores) => {
@@ -63,9 +63,7 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
             }
             // `doctor` asks a node that runs for its own places.
             if !is_running {
-                let shards = cores.assign(&mut vec![0; cores.shards().len()], devices.iter());
-                cores.set_devices(shards.into_iter().zip(&devices));
-                message.extend(places(&cores.report()));
+                message.extend(places(&cores.planned_report()));
             }
             findings.push(Finding::ok("cores", message));
             let numbers = Vec::from_iter(cores.shards().iter().map(|thread| thread.number));
@@ -93,7 +91,8 @@ pub fn host(config: &NodeConfig, is_running: bool) -> Examination {
 }
 
 fn numbers(cores: &Cores) -> String {
-    Vec::from_iter(cores.shards().iter().map(|thread| thread.number.to_string())).join(",")
+    let numbers = std::collections::BTreeSet::from_iter(cores.shards().iter().map(|thread| thread.number));
+    Vec::from_iter(numbers.iter().map(usize::to_string)).join(",")
 }
 
 /// Says which core serves each device, on a host with several NUMA nodes.
@@ -137,7 +136,7 @@ struct HostCores {
 
 impl HostCores {
     fn read() -> Self {
-        let list = |name| cores::host::list_in(&Path::new("/sys/devices/system/cpu").join(name));
+        let list = |name| host::cores::list_in(&Path::new("/sys/devices/system/cpu").join(name));
         Self { count: list("online").len(), isolated: list("isolated") }
     }
 }

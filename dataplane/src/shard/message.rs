@@ -101,6 +101,7 @@ pub enum Message {
     /// From shard 0: all groups to scrub, including those of other shards, and the speed limit.
     Scrub {
         bytes_per_second: u64,
+        deep_seconds: u64,
         orders: Arc<[ScrubOrder]>,
         weights: Weights,
     },
@@ -122,11 +123,9 @@ pub enum Message {
         reply: Box<proto::link_message::Body>,
     },
     AddStore(Box<OpenStore>, Sender<Result<(), BootError>>),
-    /// See `Shard::close_store`.
-    CloseStore {
-        device: String,
-        answer: Sender<Option<bool>>,
-    },
+    /// See `Shard::is_drained`, and the function after it.
+    IsDrained(StoreId, Sender<bool>),
+    CloseDevice(String, Sender<usize>),
     /// See `Shard::release_store`, and the three functions after it.
     ReleaseStore(StoreId, Box<BrokenStore>, Sender<bool>),
     MayOpenStore(StoreId, Sender<bool>),

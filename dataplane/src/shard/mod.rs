@@ -76,6 +76,7 @@ mod tasks;
 mod transport;
 mod turn;
 mod usage;
+mod workload;
 
 use control::Control;
 use devices::DeviceCommand;
@@ -207,6 +208,10 @@ pub struct Shard {
     reported_space: ReportedSpace,
     /// The CPU time in the last report, without the time of polling.
     reported_work_ns: Cell<u64>,
+    /// The interval of deep scrubs. 0: there are none.
+    scrub_seconds: u64,
+    /// The requests that it has passed to a shard on another socket.
+    far_requests: u64,
     /// An `Event::CountUsage` is queued, or a timer will queue it.
     is_counting: bool,
     /// Shard 0 alone.

@@ -1,6 +1,7 @@
 //! The shard's reports to the control plane: statistics, status, used space and the location of a block.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{BlockKey, GroupId, Layer, Version, VolumeId};
@@ -18,6 +19,8 @@ use crate::store::{Store, StoreSpace};
 
 /// Shortest interval between two reports of the stores' used space.
 const SPACE_INTERVAL_NS: u64 = 1_000_000_000;
+/// The workload is measured in one of this many intervals, because that visits all groups.
+const WORKLOAD_PERIODS: u64 = 10;
 
 impl Shard {
     pub(super) fn answer(&mut self, question: Question) -> Report {
@@ -68,10 +71,16 @@ impl Shard {
             core: os::present_core(),
             cpu_us: ran_ns / 1000,
             cpu_wait_us: waited_ns / 1000,
+            far_requests: self.far_requests,
         });
         stats.add(Counter::CpuUs, ran_ns / 1000);
         stats.add(Counter::CpuWaitUs, waited_ns / 1000);
         stats.add(Counter::CpuRuns, runs);
+        stats.add(Counter::BufferWaits, self.buffers.refused_requests());
+        // The gateways of all shards count together.
+        if self.control.is_some() {
+            stats.add(Counter::BufferWaits, self.sharing.gateways().pool_waits.load(Ordering::Relaxed));
+        }
         let net = &self.connections.counters;
         stats.add(Counter::FramesSent, net.frames_sent.get());
         stats.add(Counter::FramesReceived, net.frames_received.get());
@@ -186,6 +195,9 @@ impl Shard {
             return Vec::new();
         }
         self.reported_space.period = period;
+        if period.is_multiple_of(WORKLOAD_PERIODS) {
+            self.measure_workload();
+        }
         let reported = &mut self.reported_space.changes;
         let changed = |store: &Store| {
             let replication = &self.driver.replication;
@@ -206,13 +218,14 @@ impl Shard {
     /// The location of a block in this shard's store, or `None` if its group has no replica on this shard.
     fn block_now(&self, group: GroupId, key: BlockKey) -> Option<proto::BlockReplica> {
         let store = self.map.groups.get(&group)?.member(self.identity.node)?.store;
+        let start = self.devices.get(&store)?.offset;
         let unit = |layer: Layer, location: crate::store::UnitLocation| {
             let Version { epoch, seq } = location.version.untagged();
             proto::UnitLocation {
                 unit: u32::from(location.unit),
                 version_epoch: epoch.0,
                 version_seq: seq.0,
-                device_offset: location.device_offset.unwrap_or(0),
+                device_offset: location.device_offset.map_or(0, |offset| start + offset),
                 journalled_pages: u32::from(location.journalled_pages),
                 layer: layer.0,
                 cold: location.version.is_cold(),
@@ -331,6 +344,8 @@ impl Devices {
             read_cache_device: self.read_cache.as_ref().map(|(path, _)| path.clone()).unwrap_or_default(),
             read_cache_bytes: status.read_cache_bytes,
             read_cache_used_bytes: status.read_cache_used_bytes,
+            further_ids: Vec::new(),
+            fullest_percent: None,
         }
     }
 }

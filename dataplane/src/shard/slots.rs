@@ -17,12 +17,14 @@ use crate::disk::write_cache::WriteCache;
 use crate::io::{Device, DeviceRole};
 use crate::stats::Recent;
 
-/// Memory of a store for readahead and for filling its read cache. About 28 MiB of it are ever used.
-const LOAD_BYTES: usize = 48 << 20;
+/// Memory of a store for readahead and for filling its read cache. Only used pages take memory.
+const LOAD_BYTES: usize = 36 << 20;
 
 /// The devices of one store.
 pub(super) struct Devices {
     pub path: String,
+    /// The start of the store on that device.
+    pub offset: u64,
     pub cache_path: Option<String>,
     pub media: Media,
     /// Of the capacity device, and then of the cache device if there is one.
@@ -82,6 +84,7 @@ impl Shard {
         let (id, regions) = (store.id(), std::iter::once(&capacity).chain(&journal));
         let write_caches = regions.map(|region| region.file().write_cache().clone()).collect();
         let (path, cache_path) = (path_of(&capacity), journal.as_ref().map(path_of));
+        let offset = capacity.extent().offset;
         let capacity_slot = self.add_slot(id, capacity)?;
         let cache_slot = journal.map(|journal| self.add_slot(id, journal)).transpose();
         let cache_slot = cache_slot.inspect_err(|_| self.retire_slots([capacity_slot]))?;
@@ -90,6 +93,7 @@ impl Shard {
             id,
             Devices {
                 path,
+                offset,
                 cache_path,
                 media,
                 write_caches,
@@ -130,7 +134,7 @@ impl Shard {
     }
 
     /// Whether the map names the store as leaving, and no group has or needs a replica on it.
-    fn is_drained(&self, store: StoreId) -> bool {
+    pub(super) fn is_drained(&self, store: StoreId) -> bool {
         let own = self.map.nodes.get(&self.identity.node).and_then(|node| node.data.as_ref());
         own.is_some_and(|data| data.stores.iter().any(|own| own.id == store && own.leaving))
             && !self.map.groups.values().any(|group| {
@@ -140,18 +144,24 @@ impl Shard {
             && !self.driver.replication.has_needed_copy(&self.map, store)
     }
 
-    /// Closes the store on a device. Returns whether it worked until now, or `None` if it still has replicas.
-    pub(super) fn close_store(&mut self, device: &str) -> Option<bool> {
-        if let Some(index) = self.broken_stores.iter().position(|broken| broken.device == device) {
-            self.broken_stores[index].id.is_none_or(|store| self.is_drained(store)).then_some(())?;
-            self.broken_stores.remove(index);
-            return Some(false);
+    /// Closes this shard's stores on a device. Returns the number of those that have worked until now.
+    pub(super) fn close_device(&mut self, device: &str) -> usize {
+        self.broken_stores.retain(|broken| broken.device != device);
+        let own = self.devices.iter().filter(|(_, devices)| devices.path == device);
+        let stores = Vec::from_iter(own.map(|(store, _)| *store));
+        let works = |store: &&StoreId| self.driver.store(**store).is_some_and(|open| !open.status().failed);
+        let working = stores.iter().filter(works).count();
+        stores.into_iter().for_each(|store| self.close(store));
+        working
+    }
+
+    /// Fails the stores whose device has failed under another store. Busy ones have noticed that at their next write.
+    pub(super) fn follow_failed_siblings(&mut self) {
+        for (store, devices) in &self.devices {
+            if self.ring.as_ref().is_some_and(|ring| ring.has_failed_sibling(devices.capacity_slot)) {
+                self.driver.store_mut(*store).on_disconnected();
+            }
         }
-        let store = *self.devices.iter().find(|(_, devices)| devices.path == device)?.0;
-        self.is_drained(store).then_some(())?;
-        let works = self.driver.store(store).is_some_and(|open| !open.status().failed);
-        self.close(store);
-        Some(works)
     }
 
     fn close(&mut self, store: StoreId) {
@@ -167,7 +177,7 @@ impl Shard {
         let may_release = self.stopping.is_none() && self.driver.replication.may_release(&self.map, store);
         if may_release {
             self.close(store);
-            self.broken_stores.push(missing);
+            self.describe_missing(&missing.device.clone(), missing);
         }
         may_release
     }

@@ -47,6 +47,8 @@ pub struct StorePlan {
     pub memory: Arc<StoreMemory>,
     /// `None`: the store exists.
     pub format: Option<FormatParameters>,
+    /// It is a part of a divided device, and has lost its superblocks.
+    pub is_lost: bool,
 }
 
 /// An open store with its devices.
@@ -218,6 +220,12 @@ pub fn open_store(
 ) -> Result<Result<OpenStore, BrokenStore>, BootError> {
     let StorePlan { id, capacity, journal, media, .. } = plan.clone();
     let path = capacity.file().path().to_owned();
+    if plan.is_lost {
+        let (device, problem) =
+            (path.display().to_string(), format!("has lost the superblocks of store {id}"));
+        tracing::error!(code = Code::StoreCorrupt.number(), %device, "the device {problem}");
+        return Ok(Err(BrokenStore { id: Some(id), device, media, problem }));
+    }
     if let Some(parameters) = &plan.format {
         tracing::info!(device = %path.display(), store = %id, is_encrypted = capacity.cipher().is_some(), "formatting a store");
         Store::format(&capacity, journal.as_ref().map(|device| device as _), parameters, pool)
@@ -278,6 +286,14 @@ pub fn open_store(
 /// A store that cannot grow keeps its size, and the log gives the reason.
 fn grow(capacity: &Region, pool: &'static BufferPool) {
     let device = capacity.file().path().display();
+    // Only the last store could grow. The others would then be full long before the device.
+    if capacity.is_part() {
+        if let Ok(Some(bytes)) = Store::unused_bytes(capacity, pool) {
+            let unused = Amount(bytes);
+            tracing::warn!(%device, "{unused} of the enlarged device are not used, because it has several stores; remove it, and add it again");
+        }
+        return;
+    }
     let grown = Store::unused_bytes(capacity, pool).and_then(|unused| {
         unused.map_or(Ok(()), |bytes| capacity.file().allocate_end(bytes))?;
         // A format leaves a few units unused. A growth by only these units is not reported to the operator.

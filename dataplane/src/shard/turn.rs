@@ -379,6 +379,7 @@ impl Shard {
                 return self.pending.complete(request.id.number, Err(Code::Busy));
             }
         }
+        self.far_requests += u64::from(self.cores.are_far(self.identity.shard, shard));
         self.send_message(shard, Message::Request(request));
     }
 
@@ -527,6 +528,7 @@ impl Shard {
                     // An idle shard has no other ticks.
                     self.tick();
                     self.check_write_caches();
+                    self.follow_failed_siblings();
                     self.ask_for_device_changes();
                     self.client.end_slow_local_reads();
                     self.client.flush_idle();
@@ -539,7 +541,8 @@ impl Shard {
                 transport::on_opened(&self.handle, &self.opens, number, result);
             }
             Message::Admitted { number, result } => self.admissions.complete(number, Ok(result)),
-            Message::Scrub { bytes_per_second, orders, weights } => {
+            Message::Scrub { bytes_per_second, deep_seconds, orders, weights } => {
+                self.scrub_seconds = deep_seconds;
                 self.replicate(|replication, stores, now, out| {
                     replication.set_weights(weights);
                     replication.set_scrubs(bytes_per_second, orders.to_vec(), stores, now, out)
@@ -571,7 +574,8 @@ impl Shard {
             Message::StoresOpen(handover) => self.on_stores_open(*handover),
             // Without a receiver of these answers, the process is exiting.
             Message::AddStore(open, answer) => drop(answer.send(self.add_store(*open))),
-            Message::CloseStore { device, answer } => _ = answer.send(self.close_store(&device)),
+            Message::IsDrained(store, answer) => _ = answer.send(self.is_drained(store)),
+            Message::CloseDevice(device, answer) => _ = answer.send(self.close_device(&device)),
             Message::ReleaseStore(store, missing, answer) => {
                 _ = answer.send(self.release_store(store, *missing))
             }
@@ -616,12 +620,14 @@ impl Shard {
             Some(Outcome::Map(map)) => {
                 shards().for_each(|shard| self.send_message(shard, Message::Map(map.clone())));
             }
-            Some(Outcome::Scrub { bytes_per_second, orders, weights }) => shards().for_each(|shard| {
-                self.send_message(
-                    shard,
-                    Message::Scrub { bytes_per_second, orders: orders.clone(), weights },
-                );
-            }),
+            Some(Outcome::Scrub { bytes_per_second, deep_seconds, orders, weights }) => {
+                shards().for_each(|shard| {
+                    self.send_message(
+                        shard,
+                        Message::Scrub { bytes_per_second, deep_seconds, orders: orders.clone(), weights },
+                    );
+                })
+            }
             Some(Outcome::Flush { request_id, volume }) => {
                 let (client, handle) = (self.client.clone(), self.handle.clone());
                 spawn(async move {

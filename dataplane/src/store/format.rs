@@ -9,7 +9,7 @@ use std::io;
 
 use xsan_formats::disk::block_record::SLOT_SIZE;
 use xsan_formats::disk::checkpoint::{self, Checkpoint};
-use xsan_formats::disk::superblock::{self, Extent, Role, Superblock, WRAPPED_KEY_BYTES};
+use xsan_formats::disk::superblock::{self, Extent, Part, Role, Superblock, WRAPPED_KEY_BYTES};
 use xsan_formats::disk::{DiskFormatError, StoreFormat};
 use xsan_formats::error::Code;
 use xsan_formats::ids::{ClusterId, NodeId, StoreId};
@@ -44,6 +44,8 @@ pub struct FormatParameters {
     pub is_extended: bool,
     /// The keys with which the capacity device and the cache device encrypt. They need `is_extended`.
     pub wrapped_keys: [Option<[u8; WRAPPED_KEY_BYTES]>; 2],
+    /// The place of the store, if its device has several.
+    pub part: Option<Part>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -180,11 +182,16 @@ pub fn change_superblock(
     write_superblocks(device, &superblock, pool)
 }
 
-/// Makes a device blank for `Store::probe`. That also destroys the key of an encrypted device.
+/// Makes a device blank for `Store::probe`. That also destroys the keys of an encrypted device.
 ///
 /// # Errors
 /// 209 `DeviceUnusable`, 11 `MemoryShort`.
 pub fn erase(device: &dyn Device, pool: &'static BufferPool) -> Result<(), FormatError> {
+    // A device with unreadable superblocks may still take new ones.
+    let part = read_superblock(device, pool).ok().and_then(|found| found.ok()?.part);
+    for extent in part.and_then(|part| part.extents(device.size_bytes())).into_iter().flatten().skip(1) {
+        zero(device, Extent { bytes: CHECKPOINTS_OFFSET, ..extent }, pool)?;
+    }
     let bytes = PROBE_BYTES.min(device.size_bytes());
     zero(device, Extent { offset: device.size_bytes() - bytes, bytes }, pool)?;
     zero(device, Extent { offset: 0, bytes }, pool)?;
@@ -271,7 +278,12 @@ impl Store {
             checkpoints: if role == Role::Capacity { layout.checkpoints } else { Extent::default() },
             records: if role == Role::Capacity { layout.records } else { Extent::default() },
             units: if role == Role::Capacity { layout.units } else { Extent::default() },
-            format: if parameters.is_extended { StoreFormat::Extended } else { StoreFormat::First },
+            format: match parameters.part {
+                Some(_) => StoreFormat::Divided,
+                None if parameters.is_extended => StoreFormat::Extended,
+                None => StoreFormat::First,
+            },
+            part: parameters.part,
             wrapped_key: parameters.wrapped_keys[usize::from(role == Role::Cache)],
             journal_slots: 0,
         };
@@ -307,6 +319,7 @@ impl Store {
             format: StoreFormat::Extended,
             wrapped_key: parameters.wrapped_keys[1],
             journal_slots,
+            part: None,
         };
         erase(device, pool)?;
         for slot in superblock.journal_slots() {
@@ -321,6 +334,10 @@ impl Store {
     /// 209 `DeviceUnusable`, 11 `MemoryShort`.
     pub fn probe(device: &dyn Device, pool: &'static BufferPool) -> Result<Content, FormatError> {
         let found = match read_superblock(device, pool)? {
+            // Only a wrong partition table lets a device begin with a later part.
+            Ok(Superblock { part: Some(Part { index: 1.., .. }), .. }) => {
+                Content::Foreign(Foreign::DamagedStore)
+            }
             Ok(Superblock { cluster, node, store, role, .. }) => Content::Ours { cluster, node, store, role },
             Err(DiskFormatError::Version { found }) => Content::OtherVersion { found },
             Err(DiskFormatError::Magic) => probe_foreign(device, pool)?,

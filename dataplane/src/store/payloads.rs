@@ -26,10 +26,7 @@ impl Payloads {
 
     /// Whether destage should start, so that the next payloads find room.
     pub fn are_half_full(&self) -> bool {
-        self.pool.is_some_and(|pool| {
-            let (free, all) = pool.occupancy()[0];
-            free < all / 2 && !self.pages.is_empty()
-        })
+        !self.pages.is_empty() && self.pool.is_some_and(|pool| pool.used_bytes() > pool.arena().1 / 2)
     }
 
     /// Keeps the payload of an applied change while there is room. Placed data needs no copy.

@@ -266,8 +266,7 @@ fn a_client_that_reads_no_replies_is_slowed_down() {
         before == server.counters.requests.load(Ordering::Relaxed)
     });
     assert!(server.counters.requests.load(Ordering::Relaxed) < 100);
-    let held: usize = server.pool.occupancy().iter().map(|(free, all)| all - free).sum();
-    assert!(held <= 4 * 16, "{held} units of 64 KiB are held");
+    assert!(server.pool.used_bytes() <= 4 * MIB, "{:?}", server.pool);
     assert_eq!(writer.write(0, &[4; 4096]), 0);
     drop(greedy);
     writer.disconnect();

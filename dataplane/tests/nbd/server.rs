@@ -112,7 +112,7 @@ impl Server {
     /// Waits until all connections have ended, and checks that they hold no buffers and no open volumes.
     pub fn assert_quiet(&self) {
         eventually("all connections end", || self.counters.connections() == 0);
-        assert!(self.pool.occupancy().iter().all(|(free, all)| free == all), "{:?}", self.pool);
+        assert_eq!(self.pool.used_bytes(), 0);
         assert!(self.volumes.iter().all(|volume| volume.opens.load(Ordering::Relaxed) == 0));
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use xsan_dataplane::disk::buffers::{Area, CHUNK_BYTES, Claim};
 use xsan_dataplane::gateway::nbd::Options;
 use xsan_dataplane::gateway::nbd::wire::{Request, command};
 use xsan_formats::ids::VolumeId;
@@ -11,8 +12,8 @@ use crate::raw::{Raw, pattern};
 use crate::server::{Server, eventually};
 
 const MIB: usize = 1024 * 1024;
-/// The default size of a shard's pool, with 24 buffers of the largest class.
-const POOL_BYTES: usize = 64 << 20;
+/// A pool with 24 buffers of the largest size.
+const POOL_BYTES: usize = 32 * CHUNK_BYTES;
 
 fn server(stall_timeout: Duration) -> Server {
     Server::with(Options { stall_timeout, ..Options::default() }, POOL_BYTES)
@@ -51,7 +52,7 @@ mod timed {
     fn clients_that_trickle_are_disconnected_while_others_wait() {
         let timeout = Duration::from_millis(800);
         // The spare memory has one large slot, which the thirteenth client takes.
-        let options = Options { stall_timeout: timeout, spare_bytes: 3 * MIB, ..Options::default() };
+        let options = Options { stall_timeout: timeout, spare_bytes: 2 * MIB, ..Options::default() };
         let server = Server::with(options, POOL_BYTES);
         let mut slow: Vec<Raw> = (0..13).map(|_| Raw::open(&server, "disk")).collect();
         slow.iter_mut().for_each(|raw| begin_write(raw, 0));
@@ -107,14 +108,17 @@ fn unread_replies_of_one_client_leave_buffers_for_the_others() {
     for _ in 0..256 {
         greedy.request(command::READ, 0, 0, 256 * 1024, &[]);
     }
-    eventually("replies wait for the client", || server.pool.occupancy()[3].0 < 24);
+    eventually("replies wait for the client", || server.pool.used_bytes() > MIB);
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(1) {
         assert_eq!(good.write(0, &pattern(1, MIB)), 0);
         assert!(good.read(0, MIB as u32).is_ok());
     }
-    let (free, all) = server.pool.occupancy()[3];
-    assert!(free >= all / 2, "{free} of {all} buffers are free");
+    assert!(
+        server.pool.used_bytes() <= server.pool.room_for(Some(Claim::Client), Area::Large),
+        "{:?}",
+        server.pool
+    );
     drop(greedy);
     good.disconnect();
     server.assert_quiet();
@@ -132,7 +136,8 @@ fn large_requests_pass_clients_that_have_stopped() {
     }
     let mut writers: Vec<Raw> = (0..16).map(|_| Raw::open(&server, "disk")).collect();
     writers.iter_mut().for_each(|raw| begin_write(raw, 1000));
-    eventually("the stopped clients hold all slots", || server.pool.occupancy()[3].0 <= 12);
+    let room = server.pool.room_for(Some(Claim::Client), Area::Large);
+    eventually("the stopped clients hold all slots", || server.pool.used_bytes() >= room);
     for round in 0..8 {
         let data = pattern(round, 2 * MIB);
         assert_eq!(good.write(4 * MIB as u64 + 512, &data), 0);

@@ -104,6 +104,12 @@ impl FeatureLevel {
     pub const ERASURE_CODES: Self = Self::FIFTH;
 }
 
+/// The capabilities of level 7.
+impl FeatureLevel {
+    /// A device can have several stores, and the pool of a home has groups for all its stores.
+    pub const DIVIDED_DEVICES: Self = Self::WHOLE_COPIES;
+}
+
 /// The capabilities of level 6.
 impl FeatureLevel {
     /// The first write to a unit after a snapshot stores only its own pages.

@@ -95,6 +95,13 @@ id!(
 #[serde(transparent)]
 pub struct StoreId(pub u64);
 
+impl StoreId {
+    /// The ids of all stores of a device, of which this one is the first.
+    pub fn of_device(self, count: usize) -> impl Iterator<Item = Self> + Clone {
+        (0..count as u64).map(move |index| Self(self.0.wrapping_add(index)))
+    }
+}
+
 impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

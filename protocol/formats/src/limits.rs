@@ -22,7 +22,7 @@ pub const GROWN_GROUPS_MAX: usize = 40_960;
 /// Maximum number of common pools. One store may hold all their groups, and for a while those of removed pools.
 /// A pool with a code counts twice, because a store may hold a replica and fragments of each group.
 pub const POOLS_MAX: usize = 24;
-/// Number of groups in a pool with a home.
+/// Least number of groups in a pool with a home.
 pub const GROUPS_PER_HOME: u16 = 32;
 /// Maximum number of pools with a home.
 pub const HOME_POOLS_MAX: usize = 2 * NODES_MAX;
@@ -38,6 +38,10 @@ pub const REPLICAS_MAX: usize = 5;
 pub const NODES_MAX: usize = 256;
 /// Maximum number of voters in the Raft group.
 pub const VOTERS_MAX: usize = 5;
+/// The time in which missing replicas should be rebuilt, also beside busy clients.
+pub const REBUILD_SECONDS: u64 = 24 * 3600;
+/// Maximum number of stores on one device.
+pub const DEVICE_STORES_MAX: u8 = 16;
 /// Maximum number of shards in a data process.
 pub const SHARDS_MAX: usize = 256;
 /// Maximum number of volumes and snapshots in a cluster.

@@ -62,10 +62,10 @@ impl Memory {
         }
     }
 
-    /// Number of buffers that are allocated in all pools.
-    pub fn buffers_in_use(&self) -> usize {
+    /// The bytes that are allocated in all pools.
+    pub fn used_bytes(&self) -> usize {
         let pools = self.pools.iter().chain(&self.payloads).chain(&self.loads).chain([&self.overflow]);
-        pools.flat_map(|pool| pool.occupancy()).map(|(free, all)| all - free).sum()
+        pools.map(|pool| pool.used_bytes()).sum()
     }
 }
 

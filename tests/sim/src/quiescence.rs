@@ -211,9 +211,10 @@ impl World {
     /// Checks that an idle cluster has no buffer in use.
     pub fn check_buffers(&mut self) -> Result<(), String> {
         self.check_destage()?;
-        let all_free = |world: &Self| world.memory.buffers_in_use() == 0 && world.is_quiet();
-        self.run_until(SETTLE_MAX, all_free)
-            .map_err(|violation| format!("{violation}; {} buffers are in use", self.memory.buffers_in_use()))
+        let all_free = |world: &Self| world.memory.used_bytes() == 0 && world.is_quiet();
+        self.run_until(SETTLE_MAX, all_free).map_err(|violation| {
+            format!("{violation}; {} bytes of buffers are in use", self.memory.used_bytes())
+        })
     }
 
     /// Stops all data processes, reads every store from its devices, and compares the replicas.

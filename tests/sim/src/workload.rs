@@ -6,7 +6,7 @@ mod cold;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_dataplane::disk::buffers::{Buffer, CLASS_BYTES, Claim};
+use xsan_dataplane::disk::buffers::{Area, Buffer, Claim, slot_bytes};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::PageData;
 use xsan_dataplane::volume::Route;
@@ -220,10 +220,8 @@ impl World {
             if !lacks {
                 self.workload.starved_ticks.remove(&(host, bytes));
             } else if ticks > STARVED_TICKS_MAX {
-                let free = self.hosts[host].pool.occupancy();
-                let what = format!(
-                    "clients of host {host} wait for buffers of {bytes} bytes; free and total: {free:?}"
-                );
+                let pool = self.hosts[host].pool;
+                let what = format!("clients of host {host} wait for buffers of {bytes} bytes in {pool:?}");
                 self.ledger.violation = Some(what);
             }
         }
@@ -234,7 +232,7 @@ impl World {
     fn lacks_buffers(&self, host: usize, bytes: usize) -> bool {
         let Some(process) = &self.hosts[host].process else { return false };
         let leads = |group| process.map.route(group).is_some_and(|(node, ..)| node == self.hosts[host].node);
-        let mut requests = [0; CLASS_BYTES.len()];
+        let mut requests = 0;
         for (gateway, group, operation) in self.gateways.on_blocks() {
             let held = match operation {
                 GroupOperation::Write { data, .. } => data.bytes.len(),
@@ -243,13 +241,14 @@ impl World {
                 _ => continue,
             };
             if gateway == host || leads(group) {
-                requests[CLASS_BYTES.partition_point(|class| *class < held)] += 1;
+                requests += slot_bytes(held);
             }
         }
-        let free = self.hosts[host].pool.occupancy();
-        // Clients never get more than half of each size class.
-        let fits = |class: usize| 2 * (free[class].0 + requests[class]) > free[class].1;
-        !(0..CLASS_BYTES.len()).any(|class| CLASS_BYTES[class] >= bytes && fits(class))
+        // A chunk counts whole, so that scattered buffers are found too.
+        let pool = self.hosts[host].pool;
+        let others = (pool.arena().1 - pool.empty_bytes()).saturating_sub(requests);
+        pool.alloc_for(Claim::Client, bytes).is_none()
+            && others > pool.room_for(Some(Claim::Client), Area::Large) / 2
     }
 
     fn random_operation(&mut self, host: usize) -> Option<GroupOperation> {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::{Value, json};
+use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::process::Running;
@@ -131,4 +132,52 @@ fn a_guest_on_the_core_of_a_shard_is_named_and_a_device_gets_its_named_core() {
     let output = examine.stdin(fs::File::open(data_dir.join("node.json")).unwrap()).output().unwrap();
     let found = String::from_utf8_lossy(&output.stdout);
     assert!(found.contains("128 KiB for the index"), "{found}");
+}
+
+#[test]
+fn tune_plans_for_the_host_of_a_topology_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("server.xml");
+    let object = |kind, index: u64, cores: u64, nodes: u64, inner: &str| {
+        let sets = format!(
+            r#"cpuset="{cores:#x}" complete_cpuset="{cores:#x}" nodeset="{nodes:#x}" complete_nodeset="{nodes:#x}""#
+        );
+        format!(r#"<object type="{kind}" os_index="{index}" {sets}>{inner}</object>"#)
+    };
+    let socket = |node: u64, devices| {
+        let core = |core: u64| {
+            object("Core", core, 1 << core, 1 << node, &object("PU", core, 1 << core, 1 << node, ""))
+        };
+        let (all, cores) = (0xff << (8 * node), String::from_iter((8 * node..8 * node + 8).map(core)));
+        object(
+            "Package",
+            node,
+            all,
+            1 << node,
+            &(object("NUMANode", node, all, 1 << node, "") + &cores + devices),
+        )
+    };
+    let sockets = socket(0, "") + &socket(1, r#"<object type="OSDev" name="nvme0n1" osdev_type="0"/>"#);
+    let machine = object("Machine", 0, 0xffff, 3, &sockets);
+    fs::write(&file, format!("<?xml version=\"1.0\"?>\n<topology version=\"2.0\">{machine}</topology>\n"))
+        .unwrap();
+    let tune = |file: &Path, devices, is_json: bool| {
+        let mut command = Command::new(program("xsan-cli"));
+        Answer::of(
+            command
+                .args(is_json.then_some("--json"))
+                .args(["tune", "--devices", devices, "--topology"])
+                .arg(file),
+        )
+        .unwrap()
+    };
+    let cores = |devices| {
+        serde_json::from_str::<Value>(&tune(&file, devices, true).succeeded().unwrap().stdout).unwrap()["cores"]
+            .take()
+    };
+    assert_eq!(["/dev/nvme0n1", "nvme0n1,nvme@0", "hdd@0"].map(cores), ["12-15", "6-7,14-15", "6-7"]);
+    tune(&file, "nvme@2", false).refused_with(&[Code::InvalidArgument], &["nvme@2", "nvme0n1"]).unwrap();
+    tune(Path::new("/etc/passwd"), "nvme@0", false)
+        .refused_with(&[Code::InvalidArgument], &["lstopo"])
+        .unwrap();
 }

@@ -10,7 +10,9 @@ use xsan_protocol::proto::NodeStatus;
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::faults::device::LoopDevice;
+use xsan_tests::faults::power::Disk;
 use xsan_tests::load::crowd::{Crowd, Region};
+use xsan_tests::load::nbd::request_header;
 use xsan_tests::load::stamp::{PAGE_SIZE, Stamp};
 use xsan_tests::support::wait::{Look, until};
 
@@ -230,4 +232,30 @@ fn a_disk_is_open_exclusively_and_has_no_lock() {
         |flags| std::fs::File::options().read(true).custom_flags(flags).open(cluster.device(VICTIM).path());
     assert_eq!(open(libc::O_EXCL).unwrap_err().raw_os_error(), Some(libc::EBUSY));
     open(0).unwrap().try_lock_shared().unwrap();
+}
+
+/// Six reads reached the devices, however many there were. Over hard disks that was 157 MB/s.
+#[test]
+fn one_connection_gets_64_large_reads_to_a_paused_device() -> anyhow::Result<()> {
+    const READ_BYTES: u64 = 256 << 10;
+    let scratch = tempfile::tempdir()?;
+    let disk = Disk::create(&scratch.path().join("disk"), DEVICE_BYTES)?;
+    let devices = [(0, vec![disk.device.path().to_owned()])].into();
+    let cluster = Cluster::start_with(1, NodeOptions { devices, ..NodeOptions::one_shard() })?;
+    cluster.create_volume(VOLUME, "64MiB", 1)?;
+    cluster.fill(0, VOLUME, 64 << 20, 1)?;
+    cluster.wait_destaged()?;
+    let mut client = cluster.connect(0, VOLUME)?;
+    disk.device.drop_cache()?;
+    let paused = disk.hold();
+    // Each MiB was written at once, so each read is one request to the device. The kernel cannot merge them.
+    for number in 0..64 {
+        client.send_raw(&request_header(0, 0, number, number << 20, READ_BYTES as u32))?;
+    }
+    until("64 reads at the device", SETTLE_DEADLINE, || {
+        let count = disk.device.reads_in_flight()?;
+        Ok(if count == 64 { Look::Done(()) } else { Look::NotYet(format!("{count} reads")) })
+    })?;
+    drop(paused);
+    Ok(())
 }

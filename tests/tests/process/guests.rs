@@ -23,6 +23,8 @@ mod formats;
 mod mirrors;
 #[path = "guests/nvme.rs"]
 mod nvme;
+#[path = "guests/server.rs"]
+mod server;
 
 /// Four times as long as a gateway retries a request.
 const OUTAGE: Duration = Duration::from_secs(120);

@@ -205,6 +205,7 @@ fn the_web_port_obeys_tickets_and_roles() {
         "space",
         "links",
         "devices?name=node-001",
+        "cores?name=node-001",
         "users",
         "keys",
         "quotas",

@@ -15,6 +15,7 @@ use xsan_common::config::size::Amount;
 use xsan_common::logging::output::note;
 use xsan_common::process::exit;
 use xsan_protocol::error::Code;
+use xsan_protocol::limits::DEVICE_STORES_MAX;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{
     self, AddDevice, ChangeDeviceReply, NodePlan, NodeStatus, RekeyDevices, RemoveDevice, ReplaceDevice,
@@ -61,6 +62,9 @@ pub enum DeviceCommand {
         /// Kind of the new device [default: as the kernel reports it]
         #[arg(long = "type", value_enum, ignore_case = true)]
         kind: Option<Kind>,
+        /// Number of its stores [default: as for device add]
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(DEVICE_STORES_MAX)))]
+        stores: Option<u8>,
     },
     /// Protect the encrypted devices with the first key that storage.key_command prints now
     #[command(
@@ -90,6 +94,9 @@ pub struct AddOptions {
     /// Use of the device
     #[arg(long, value_enum, ignore_case = true, default_value = "capacity")]
     role: Role,
+    /// Number of stores, each of which one core serves [default: several for an NVMe, if the node has the cores]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(DEVICE_STORES_MAX)))]
+    stores: Option<u8>,
     /// Also if the device is not empty. All data on it is LOST. A terminal shows the content, and asks
     #[arg(long)]
     force_format: bool,
@@ -143,8 +150,9 @@ pub async fn run(client: &ControlClient, command: DeviceCommand, as_json: bool) 
         }
         DeviceCommand::Add(options) => add(client, options, as_json).await?,
         DeviceCommand::Remove(options) => return remove(client, options, None, as_json).await,
-        DeviceCommand::Replace { old, new, kind } => {
-            let new = AddDevice { path: new, media: media(kind).into(), ..AddDevice::default() };
+        DeviceCommand::Replace { old, new, kind, stores } => {
+            let stores = stores.map_or(0, u32::from);
+            let new = AddDevice { path: new, media: media(kind).into(), stores, ..AddDevice::default() };
             return remove(client, old, Some(new), as_json).await;
         }
         DeviceCommand::Rekey { node } => return rekey(client, node, as_json).await,
@@ -176,8 +184,15 @@ const fn media(kind: Option<Kind>) -> proto::Media {
 }
 
 async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
-    let AddOptions { place: Place { node, path }, kind, role, force_format, dry_run, yes } = options;
-    let add = AddDevice { path, media: media(kind).into(), is_cache: role == Role::Cache, force_format };
+    let AddOptions { place: Place { node, path }, kind, role, stores, force_format, dry_run, yes } = options;
+    let wanted = stores.map_or(0, u32::from);
+    let add = AddDevice {
+        path,
+        media: media(kind).into(),
+        is_cache: role == Role::Cache,
+        force_format,
+        stores: wanted,
+    };
     if dry_run {
         let ChangeDeviceReply { path, was_leaving, .. } = change(client, &node, Change::TryAdd(add)).await?;
         return Ok(match was_leaving {
@@ -200,15 +215,19 @@ async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Resu
         }
         reply => reply?,
     };
-    let ChangeDeviceReply { path, was_leaving, memory, .. } = reply;
+    let ChangeDeviceReply { path, was_leaving, memory, stores, .. } = reply;
+    if wanted > stores.max(1) && !was_leaving {
+        note(format_args!("warning: --stores had no effect, because a node runs an earlier release"));
+    }
+    let parts = if stores > 1 { format!(", with {stores} stores") } else { String::new() };
     Ok(match was_leaving {
         _ if as_json => json(json!({ "node": node, "device": path, "was_leaving": was_leaving })),
         true => format!("device {path} stays on node {node}"),
-        false => {
-            format!("device {path} is added to node {node}; xsan-cli device list shows its use\n{memory}")
-                .trim_end()
-                .to_owned()
-        }
+        false => format!(
+            "device {path} is added to node {node}{parts}; xsan-cli device list shows its use\n{memory}"
+        )
+        .trim_end()
+        .to_owned(),
     })
 }
 
@@ -313,7 +332,11 @@ async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Res
         let left = status
             .stores
             .iter()
-            .find(|store| Some(store.id) == id && store.leaving && status.used_bytes.is_some())
+            .find(|one| {
+                store.is_some_and(|store| store.device == one.device)
+                    && one.leaving
+                    && status.used_bytes.is_some()
+            })
             .map(|store| Amount(store.used_bytes).to_string());
         if let Some(left) = left.filter(|left| shown.as_ref() != Some(left)) {
             note(format_args!("{left} left on {path}"));

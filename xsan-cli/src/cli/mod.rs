@@ -119,6 +119,11 @@ pub enum Command {
         after_help = "Examples:\n  xsan-cli doctor\n  xsan-cli doctor --devices /dev/nvme1n1\n\nIt changes no data. Exit codes: 0 all is well, 1 warnings, 2 errors."
     )]
     Doctor(setup::HostOptions),
+    /// Show the best cores for this host's node, and the settings of the host that differ from that plan
+    #[command(
+        after_help = "Examples:\n  xsan-cli tune\n  xsan-cli tune --apply\n  xsan-cli tune --undo\n  xsan-cli tune --topology server.xml --devices nvme0n1,nvme@1\n\nOnly --apply, --reapply and --undo change the host. They need root."
+    )]
+    Tune(setup::tune::TuneOptions),
     /// List the nodes that announce themselves on the networks of this host
     #[command(
         after_help = "Example:\n  xsan-cli discover\n\nAnyone on the network can announce a node, so the list proves nothing."
@@ -303,6 +308,18 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Init(options) => setup::run_init(options, as_json).await?,
         Command::Join(options) => setup::run_join(options, as_json).await?,
         Command::Doctor(options) => return setup::run_doctor(options, as_json).await,
+        Command::Tune(_)
+            if !args.connection.address.is_empty() && std::env::var_os("XSAN_ADDRESS").is_none() =>
+        {
+            let remedy = "run the command on the host of that node, without the option";
+            return Err(setup::host_failure(
+                xsan_protocol::error::Code::InvalidArgument,
+                "--address",
+                "tune works only on its own host",
+                remedy,
+            ));
+        }
+        Command::Tune(options) => return setup::tune::run(options, as_json).await,
         Command::Cluster { command } => cluster::run(client, command, as_json).await?,
         Command::Node { command } => return node::run(client, command, as_json).await,
         Command::User { command } => user::run(client, command, as_json).await?,

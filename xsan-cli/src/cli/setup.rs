@@ -12,6 +12,7 @@ mod doctor;
 mod links;
 mod plan;
 mod service;
+pub mod tune;
 
 use std::io::{self, IsTerminal};
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +40,7 @@ const TOKENS: usize = 2;
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 // The options about this host, which `doctor`, `init` and `join` share.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct HostOptions {
     /// Empty disks or partitions for the data, with commas [default: a file of 8 GiB in the data directory]
     #[arg(long, value_name = "PATH", value_delimiter = ',')]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use xsan_client::ControlClient;
+use xsan_client::view::cores::{self, ShardLoad};
 use xsan_protocol::proto::{CoreReport, DevicePlace, NodePerf, NumaNode, ShardPlace};
 
 use crate::failure::Failure;
@@ -15,8 +16,7 @@ pub struct Host {
     name: String,
     /// `None`: the node does not answer, or runs an earlier release.
     pub report: Option<CoreReport>,
-    /// The share of the time in which each shard has worked.
-    busy_percents: Vec<Option<u64>>,
+    loads: Vec<Option<ShardLoad>>,
 }
 
 pub async fn measure(client: &ControlClient, node: Option<&str>) -> Result<Vec<Host>, Failure> {
@@ -26,89 +26,75 @@ pub async fn measure(client: &ControlClient, node: Option<&str>) -> Result<Vec<H
     let (elapsed_us, after) = (began.elapsed().as_micros() as u64, client.perf_stats(node).await?);
     let host = |now: &NodePerf| {
         let status = statuses.iter().find(|one| one.node.as_ref().is_some_and(|node| node.id == now.node))?;
-        let busy = |shard: usize| {
-            let used_us =
-                |perf: &NodePerf| Some(perf.shards.iter().find(|one| one.shard as usize == shard)?.cpu_us);
-            let earlier = used_us(before.iter().find(|one| one.node == now.node)?)?;
-            Some((used_us(now)?.checked_sub(earlier)? * 100 / elapsed_us).min(100))
-        };
+        let earlier = before.iter().find(|one| one.node == now.node);
+        let load = |shard| ShardLoad::between(earlier?, now, shard, elapsed_us);
         let count = status.cores.as_ref().map_or(0, |report| report.shards.len());
         let name = status.node.as_ref()?.name.clone();
-        Some(Host { name, report: status.cores.clone(), busy_percents: (0..count).map(busy).collect() })
+        Some(Host { name, report: status.cores.clone(), loads: (0..count).map(load).collect() })
     };
     Ok(after.iter().filter_map(host).collect())
 }
 
 pub fn text(hosts: &[Host]) -> String {
-    hosts.iter().map(draw).collect::<Vec<_>>().join("\n")
+    let one = |Host { name, report, loads }: &Host| match report {
+        Some(report) => format!("{name}\n{}", draw(report, loads)),
+        None => format!("{name}: it does not report its cores\n"),
+    };
+    hosts.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-fn draw(Host { name, report, busy_percents }: &Host) -> String {
-    let Some(report) = report else { return format!("{name}: it does not report its cores\n") };
-    let mut text = format!("{name}\n");
-    for NumaNode { number, socket, cores } in &report.numa_nodes {
-        let cores = if cores.is_empty() { "no usable cores".to_owned() } else { format!("cores {cores}") };
-        let card = if report.card_numa_node == Some(*number) { ", network card" } else { "" };
-        text += &format!("+- NUMA node {number}, socket {socket}: {cores}{card}\n");
-        let own = report
-            .shards
-            .iter()
-            .zip(busy_percents)
-            .enumerate()
-            .filter(|(_, (one, _))| one.numa_node == *number);
-        let rows = Vec::from_iter(own.map(|(index, (shard, busy))| {
-            let busy = busy.map_or("?".to_owned(), |percent| percent.to_string());
-            let notes = notes(shard, report.numa_nodes.len() > 1).join("; ");
-            vec![format!("shard {index}"), format!("core {}", shard.core), format!("{busy} % busy"), notes]
+/// A plan has no `loads`.
+pub fn draw(report: &CoreReport, loads: &[Option<ShardLoad>]) -> String {
+    let mut text = String::new();
+    for node in cores::numa_nodes(report) {
+        text += &format!("+- {}\n", node.title);
+        let rows = Vec::from_iter(node.shards.into_iter().map(|mut one| {
+            let mut row = vec![format!("shard {}", one.shard), format!("core {}", one.core)];
+            if let Some(load) = loads.get(one.shard) {
+                row.push(load.map_or("? % busy".to_owned(), |load| format!("{} % busy", load.busy_percent)));
+                let far = load.map(|load| load.far_requests_per_second).filter(|rate| *rate > 0);
+                one.notes.extend(far.map(|rate| format!("{rate} requests/s to another socket")));
+            }
+            row.push(one.notes.join("; "));
+            row
         }));
         text.extend(grid(&rows).lines().map(|line| format!("|    {line}\n")));
     }
     text
 }
 
-/// The disks of a shard, and everything about it that is not as planned.
-fn notes(shard: &ShardPlace, has_several_nodes: bool) -> Vec<String> {
-    let device = |DevicePlace { path, numa_node, .. }: &DevicePlace| match numa_node {
-        Some(node) if *node != shard.numa_node => format!("{path} (on NUMA node {node})"),
-        None if has_several_nodes => format!("{path} (place unknown)"),
-        _ => path.clone(),
+pub fn json(hosts: &[Host]) -> Value {
+    let host = |host: &Host| {
+        let mut value = report_json(&host.report.clone().unwrap_or_default(), &host.loads);
+        (value["node"], value["is_reported"]) = (host.name.clone().into(), host.report.is_some().into());
+        value
     };
-    let mut notes = Vec::from_iter(shard.devices.iter().map(device));
-    notes.extend(shard.devices.is_empty().then(|| "only clients".to_owned()));
-    notes.extend(shard.runs_on.iter().map(|cores| format!("not pinned, runs on {cores}")));
-    notes.extend(shard.guests.iter().map(|guest| format!("guest {guest} is pinned here")));
-    let far = shard.far_memory_percent.filter(|percent| *percent > 0);
-    notes.extend(far.map(|percent| format!("{percent} % of its buffers on other NUMA nodes")));
-    notes
+    hosts.iter().map(host).collect()
 }
 
-pub fn json(hosts: &[Host]) -> Value {
+pub fn report_json(report: &CoreReport, loads: &[Option<ShardLoad>]) -> Value {
     let numa_node =
         |one: &NumaNode| json!({ "number": one.number, "socket": one.socket, "cores": one.cores });
     let device =
         |one: &DevicePlace| json!({ "path": one.path, "numa_node": one.numa_node, "is_far": one.is_far });
-    let shard = |(one, busy): (&ShardPlace, &Option<u64>)| {
+    let shard = |(index, one): (usize, &ShardPlace)| {
+        let load = loads.get(index).copied().flatten();
         json!({
             "core": one.core,
             "numa_node": one.numa_node,
-            "busy_percent": busy,
+            "busy_percent": load.map(|load| load.busy_percent),
+            "far_requests_per_second": load.map(|load| load.far_requests_per_second),
             "runs_on": one.runs_on,
             "far_memory_percent": one.far_memory_percent,
             "guests": one.guests,
             "devices": Vec::from_iter(one.devices.iter().map(device)),
         })
     };
-    let host = |host: &Host| {
-        let report = host.report.clone().unwrap_or_default();
-        json!({
-            "node": host.name,
-            "is_reported": host.report.is_some(),
-            "card_numa_node": report.card_numa_node,
-            "numa_nodes": Vec::from_iter(report.numa_nodes.iter().map(numa_node)),
-            "shards": Vec::from_iter(report.shards.iter().zip(&host.busy_percents).map(shard)),
-        })
-    };
-    hosts.iter().map(host).collect()
+    json!({
+        "card_numa_node": report.card_numa_node,
+        "numa_nodes": Vec::from_iter(report.numa_nodes.iter().map(numa_node)),
+        "shards": Vec::from_iter(report.shards.iter().enumerate().map(shard)),
+    })
 }
 
 #[cfg(test)]
@@ -129,12 +115,13 @@ mod tests {
             shards,
             card_numa_node: Some(1),
         };
-        let host = Host { name: "n1".into(), report: Some(report), busy_percents: vec![Some(9), None] };
+        let loads = vec![Some(ShardLoad { busy_percent: 9, far_requests_per_second: 70 }), None];
+        let host = Host { name: "n1".into(), report: Some(report), loads };
         let wanted = [
             "n1",
             "+- NUMA node 0, socket 0: no usable cores",
             "+- NUMA node 1, socket 1: cores 4-7, network card",
-            "|    shard 0  core 7  9 % busy  /dev/a; /dev/b (on NUMA node 0); /dev/c (place unknown)",
+            "|    shard 0  core 7  9 % busy  /dev/a; /dev/b (on NUMA node 0); /dev/c (place unknown); 70 requests/s to another socket",
             "|    shard 1  core 6  ? % busy  only clients; guest web is pinned here",
         ];
         assert_eq!(Vec::from_iter(text(&[host]).lines()), wanted);

@@ -13,7 +13,7 @@ use xsan_protocol::feature::FeatureLevel;
 mod args;
 mod bundle;
 mod check;
-mod cores;
+pub(crate) mod cores;
 mod json;
 mod layout;
 mod show;

@@ -8,7 +8,17 @@ use xsan_protocol::objects::describe_volume;
 use crate::text::{Number, Text, latency, table};
 
 pub fn text(view: &WhyView) -> String {
-    costs_text(view) + &silent_text(view)
+    costs_text(view) + &buffers_text(view) + &silent_text(view)
+}
+
+fn buffers_text(view: &WhyView) -> String {
+    if view.nodes_short_of_buffers.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nrequests also wait for buffers at {}; if the devices there have time left, raise dataplane.memory\n",
+        view.nodes_short_of_buffers.join(", ")
+    )
 }
 
 fn silent_text(view: &WhyView) -> String {

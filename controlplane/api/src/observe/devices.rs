@@ -53,29 +53,32 @@ pub fn record_failing(context: &Context, disk: &proto::DiskReport) {
     context.leader.add_event("disk-failing", object, message);
 }
 
-/// Plans the removal of a store of `node`. The plan has a refusal if replicas or fragments would stay on the store.
+/// Plans the removal of a device of `node`. The plan has a refusal if replicas or fragments would stay on its stores.
 pub fn removal(
     survey: &Survey,
     node: &Node,
-    store: &Store,
+    device: &str,
     successor: Option<&proto::Store>,
 ) -> proto::NodePlan {
     let groups = || survey.state.groups().map(|(_, group)| group);
-    let is_here = |group: &&Group| group.members.iter().any(|member| member.store == store.id);
+    let mut process = node.data.clone().expect("the node has the device");
+    let stores = Vec::from_iter(process.stores.iter().filter(|store| store.device == device).cloned());
+    let is_own = |id: StoreId| stores.iter().any(|store| store.id == id);
+    let has_failed = |id: StoreId| stores.iter().any(|store| store.id == id && store.failed);
+    let is_here = |group: &&Group| group.members.iter().any(|member| is_own(member.store));
     let mut plan = proto::NodePlan {
         name: node.name.clone(),
         node: node.id.0,
         groups: groups().filter(is_here).count() as u32,
         primary_groups: groups().filter(is_here).filter(|group| group.primary == Some(node.id)).count()
             as u32,
-        keeper_groups: count_groups(&survey.state, |keeper| keeper.store == store.id),
+        keeper_groups: count_groups(&survey.state, |keeper| is_own(keeper.store)),
         ..at_rate(survey)
     };
-    let mut process = node.data.clone().expect("the node has the store");
-    process.stores.iter_mut().filter(|other| other.id == store.id).for_each(|other| other.leaving = true);
+    process.stores.iter_mut().filter(|other| is_own(other.id)).for_each(|other| other.leaving = true);
     let mut joined = None;
     if let Some(new) = successor.filter(|new| process.stores.iter().all(|known| known.id.0 != new.id)) {
-        let id = StoreId(!store.id.0);
+        let id = StoreId(!stores[0].id.0);
         joined = Some((Replica { node: node.id, store: id }, new.capacity_bytes));
         process.stores.push(Store {
             id,
@@ -100,14 +103,12 @@ pub fn removal(
     add_forecast(&mut plan, survey, &after);
     plan.groups_at_risk = after.moves_within_nodes as u32;
 
-    let only_here = groups().filter(|group| {
-        group.holders().any(|holder| holder.store == store.id) && group.holders().count() == 1
+    let only_failed = groups().filter(|group| {
+        group.holders().any(|holder| has_failed(holder.store)) && group.holders().count() == 1
     });
-    let stranded = if store.failed {
-        only_here.count() as u64
-    } else {
-        after.stranded.get(&store.id).copied().unwrap_or(0)
-    };
+    let working = stores.iter().filter(|store| !store.failed);
+    let (only_failed, stranded) =
+        (only_failed.count(), working.filter_map(|store| after.stranded.get(&store.id)).sum::<u64>());
     let down = survey
         .state
         .map()
@@ -115,16 +116,16 @@ pub fn removal(
         .values()
         .find(|other| !survey.serves(other.id) && !survey.out().contains(&other.id));
     let limit = survey.state.settings().fill_limit_percent;
-    let undecodable = count_undecodable(survey, |keeper| keeper.store == store.id);
+    let undecodable = count_undecodable(survey, |keeper| has_failed(keeper.store));
     let held = if plan.keeper_groups == 0 { "replicas" } else { "replicas or sets of fragments" };
     let message = match down {
-        _ if store.failed && undecodable > 0 => format!(
+        _ if undecodable > 0 => format!(
             "has failed, and the cold data of {undecodable} groups needs its fragments; repair it and restart its node"
         ),
-        _ if stranded == 0 => return plan,
-        _ if store.failed => format!(
-            "has failed, and holds the only replica of {stranded} groups; repair it and restart its node"
+        _ if only_failed > 0 => format!(
+            "has failed, and holds the only replica of {only_failed} groups; repair it and restart its node"
         ),
+        _ if stranded == 0 => return plan,
         Some(down) => {
             format!("cannot be emptied while node {} is down; start or remove that node", down.name)
         }
@@ -134,7 +135,7 @@ pub fn removal(
              group can serve without it. Add a device or a node first"
         ),
     };
-    let object = format!("device {} of node {}", store.device, node.name);
+    let object = format!("device {device} of node {}", node.name);
     let refusal = Refusal { code: Code::DeviceNeeded, message: format!("{object} {message}"), object };
     proto::NodePlan { refusal: Some((&refusal).into()), ..plan }
 }

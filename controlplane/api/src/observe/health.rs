@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use xsan_control_runtime::scrub::is_overdue;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::health::{Check, cores, fill_check, fill_percent};
+use xsan_protocol::health::{Check, cores, fill_check};
 use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_protocol::limits::REBUILD_SECONDS;
 use xsan_protocol::map::Access;
 use xsan_protocol::objects::{describe_volume, is_internal, volume_label};
 use xsan_protocol::policy::Media;
@@ -296,6 +297,8 @@ fn remedy_for_groups(survey: &Survey, check: Check) -> &'static str {
 }
 
 fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findings) {
+    /// The lowest rate of one shard.
+    const REBUILD_RATE_MIN: u64 = 4 << 20;
     let mut add = |check, count: u32, what: &str| {
         if count > 0 {
             let message = format!("{count} of {} groups {what}", groups.total);
@@ -313,6 +316,16 @@ fn check_groups(survey: &Survey, groups: &proto::GroupCounts, found: &mut Findin
     };
     let what = if groups.lacking_fragments == 0 { "a replica" } else { "a replica or fragments" };
     add(Check::Resync, groups.resyncing, &format!("bring {what} up to date{left}"));
+    // The first measurements of a rate are too low.
+    let rate = groups.resync_bytes_per_second.max(REBUILD_RATE_MIN);
+    let seconds = groups.resync_bytes_left / rate;
+    if groups.resync_bytes_per_second > 0 && seconds > REBUILD_SECONDS {
+        add(
+            Check::RebuildLate,
+            groups.degraded,
+            &format!("need at least {} more hours to be whole", seconds / 3600),
+        );
+    }
 }
 
 /// Reports what the survey cannot vouch for.
@@ -653,9 +666,10 @@ fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut
         let problem = if store.problem.is_empty() { "failed" } else { &store.problem };
         return found.add(Check::StoreFailed, object(), format!("{} {problem}", store.device));
     }
-    if let Some(check) = fill_check(store.used_bytes, store.capacity_bytes) {
-        let percent = fill_percent(store.used_bytes, store.capacity_bytes);
-        found.add(check, object(), format!("{} is {percent} % full", store.device));
+    let percent = xsan_protocol::devices::fill_percent(store);
+    if let Some(check) = fill_check(percent, 100) {
+        let which = if store.further_ids.is_empty() { "" } else { "a store of " };
+        found.add(check, object(), format!("{which}{} is {percent} % full", store.device));
     }
     if store.write_cache() == proto::WriteCache::NoneDeclared {
         let message = format!("{} is declared to have no volatile cache", store.device);

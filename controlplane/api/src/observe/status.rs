@@ -358,7 +358,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         used_bytes: data.map(|data| data.stores.iter().map(|store| store.used_bytes).sum()),
         capacity_bytes: stores.iter().map(|store| store.capacity_bytes).sum(),
         release: answer.map(|answer| answer.release.clone()).unwrap_or_default(),
-        stores,
+        stores: xsan_protocol::devices::of_stores(&stores),
         disks: answer.map(|answer| answer.disks.clone()).unwrap_or_default(),
         caches: data.map(|data| data.caches.clone()).unwrap_or_default(),
         cores: data.and_then(|data| data.cores.clone()),

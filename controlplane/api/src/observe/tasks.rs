@@ -49,14 +49,15 @@ fn move_id(from: Lineage, one: &Move) -> String {
     TaskKind::Move.id(from.max(one.to).0)
 }
 
-/// The stores that leave their nodes.
-pub fn draining(state: &ClusterState) -> impl Iterator<Item = (&Node, &Store)> {
-    let stores = state
-        .map()
-        .nodes
-        .values()
-        .flat_map(|node| node.data.iter().flat_map(|data| &data.stores).map(move |store| (node, store)));
-    stores.filter(|(_, store)| store.leaving)
+/// The stores of each device that leaves its node.
+pub fn draining(state: &ClusterState) -> impl Iterator<Item = (&Node, Vec<&Store>)> {
+    state.map().nodes.values().flat_map(|node| {
+        let mut devices = BTreeMap::<_, Vec<_>>::new();
+        for store in node.data.iter().flat_map(|data| &data.stores).filter(|store| store.leaving) {
+            devices.entry(&store.device).or_default().push(store);
+        }
+        devices.into_values().map(move |stores| (node, stores))
+    })
 }
 
 /// Asks the nodes that have leaving stores for their used space. The map drops the replicas of a node that is down.
@@ -68,8 +69,8 @@ async fn used_bytes(context: &Context, state: &ClusterState) -> BTreeMap<StoreId
 }
 
 /// The ids of stores are random, so half of one is enough to tell the leaving ones apart.
-pub const fn drain_number(store: &Store) -> u64 {
-    store.id.0 as u32 as u64
+pub fn drain_number(stores: &[&Store]) -> u64 {
+    stores.iter().map(|store| u64::from(store.id.0 as u32)).min().expect("a device has a store")
 }
 
 impl Progress {
@@ -137,12 +138,19 @@ impl Progress {
             let kept = count_groups(state, |keeper| keeper.node == *node);
             add(TaskKind::Removal.id(node.0), 0, Some(replicas as u64 + u64::from(kept)), None);
         }
-        for (_, store) in draining(state) {
+        for (_, stores) in draining(state) {
+            let is_own = |id: StoreId| stores.iter().any(|store| store.id == id);
             let members = map.groups.values().flat_map(|group| &group.members);
-            let replicas = members.filter(|member| member.store == store.id).count() as u64;
-            let groups = replicas + u64::from(count_groups(state, |keeper| keeper.store == store.id));
-            let left = used_bytes.get(&store.id).map(|used| used + groups * GROUP_BYTES);
-            add(TaskKind::Drain.id(drain_number(store)), 0, left, None);
+            let replicas = members.filter(|member| is_own(member.store)).count() as u64;
+            let groups = replicas + u64::from(count_groups(state, |keeper| is_own(keeper.store)));
+            let used =
+                stores.iter().filter_map(|store| used_bytes.get(&store.id).copied()).reduce(|a, b| a + b);
+            add(
+                TaskKind::Drain.id(drain_number(&stores)),
+                0,
+                used.map(|used| used + groups * GROUP_BYTES),
+                None,
+            );
         }
         // A group moves the blocks of lower lineages first. So a move that waits for its turn is not stalled.
         let mut latest = BTreeMap::new();
@@ -233,13 +241,13 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
                 detail,
             )
         });
-    let drains = draining(state).map(|(node, store)| {
-        let object = format!("device {} of node {}", store.device, node.name);
+    let drains = draining(state).map(|(node, stores)| {
+        let object = format!("device {} of node {}", stores[0].device, node.name);
         let (state, detail) = match survey.serves(node.id) {
             true => (TaskState::Running, "its replicas go to other devices"),
             false => (TaskState::Waiting, "its node is down; leave the device in place"),
         };
-        let id = TaskKind::Drain.id(drain_number(store));
+        let id = TaskKind::Drain.id(drain_number(&stores));
         let status = own(TaskKind::Drain, id, (state, false), object, detail.to_owned());
         // The leader has not measured a drain that has just begun.
         let is_new = survey.answers.contains_key(&survey.leader);

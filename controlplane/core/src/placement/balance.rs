@@ -13,8 +13,13 @@ use crate::timing::{BALANCE_AFTER, BALANCE_INTERVAL};
 
 /// Primaries moved in one step. Each move pauses its group for one round of peering.
 const PRIMARIES_PER_STEP: usize = 8;
-/// Groups that may move a replica at the same time. The limit leaves bandwidth for clients.
+/// Groups that may move a replica at the same time, to one store or in a small cluster. The limit leaves bandwidth for clients.
 pub(super) const MOVES_MAX: usize = 16;
+
+/// The same for a whole cluster. Each planned move takes the leader a search of all groups, which limits the number.
+pub(super) fn moves_max(node_count: usize) -> usize {
+    (2 * node_count).clamp(MOVES_MAX, 8 * MOVES_MAX)
+}
 
 /// Returns changes for balance.
 ///
@@ -42,7 +47,13 @@ pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
     }
     memory.balanced_at = view.now;
     let next = |group| move_replica(view, group).or_else(|| change_store(view, group));
-    let moves = groups().filter_map(|(_, group)| next(group)).take(MOVES_MAX - moving.min(MOVES_MAX));
+    // Before this level, the targets have no limit for each store.
+    let limit = if view.state.feature_level() >= FeatureLevel::SPACE {
+        moves_max(map.nodes.len())
+    } else {
+        MOVES_MAX
+    };
+    let moves = groups().filter_map(|(_, group)| next(group)).take(limit.saturating_sub(moving));
     let mut changes: Vec<GroupChange> = moves.collect();
     let taken: Vec<_> = changes.iter().map(|change| change.group).collect();
     let primaries = groups()

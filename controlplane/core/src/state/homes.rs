@@ -20,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
 use xsan_formats::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
 use xsan_formats::map::{Access, Pool, Volume};
@@ -36,6 +37,8 @@ use super::{ClusterState, Departure, Touched};
 /// Ids of pools are never used again, and homes come and go with their guests.
 /// The ids from here on are left for common pools, without which no volume can be created.
 const HOME_POOL_END: PoolId = PoolId(60_000);
+/// With fewer groups of a pool, some stores of its home would be idle.
+const HOME_GROUPS_PER_STORE: usize = 8;
 
 /// Returns a pool with the rules of `pool` and another home, without an id.
 pub(super) fn at_home(pool: &Pool, home: Option<NodeId>) -> Pool {
@@ -108,6 +111,25 @@ impl ClusterState {
         } else {
             at_home(&wanted, None)
         }
+    }
+
+    /// Returns a new pool with enough groups for all stores of its home, as far as the limits allow.
+    pub(super) fn with_groups_of_home(&self, wanted: &Pool) -> Pool {
+        let is_meant =
+            self.feature_level() >= FeatureLevel::DIVIDED_DEVICES && wanted.group_count == GROUPS_PER_HOME;
+        let Some(home) = wanted.home.filter(|_| is_meant) else { return wanted.clone() };
+        let stores = self
+            .stores_at(home)
+            .iter()
+            .filter(|store| wanted.may_use(store) && wanted.media.includes(&store.media));
+        let count = (stores.count() * HOME_GROUPS_PER_STORE).next_power_of_two().min(GROUPS_PER_POOL.into());
+        let larger = Pool { group_count: count as u16, ..wanted.clone() };
+        let others = self.groups().filter(|(pool, _)| pool.home.is_some()).count();
+        let fits = || {
+            others + count <= HOME_POOLS_MAX * usize::from(GROUPS_PER_HOME) / 2
+                && self.place_home(&larger).is_some()
+        };
+        if larger.group_count > wanted.group_count && fits() { larger } else { wanted.clone() }
     }
 
     /// The stores that a new pool may use. For a pool with a home, they must stay within `STORE_HOME_GROUPS_MAX`.

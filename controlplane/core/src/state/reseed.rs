@@ -49,15 +49,13 @@ impl ClusterState {
     /// Paths may have changed, so the dead devices are counted. Without any store, only the saved paths count:
     /// all paths may be wrong.
     pub fn unlisted_devices(&self, node: NodeId, inventory: &Inventory) -> Vec<String> {
-        let (missing, dead) = (self.missing_stores(node, inventory), &inventory.dead_devices);
+        let missing =
+            BTreeSet::from_iter(self.missing_stores(node, inventory).into_iter().map(|store| &store.device));
+        let dead = &inventory.dead_devices;
         if !inventory.stores.is_empty() && missing.len() <= dead.len() {
             return Vec::new();
         }
-        missing
-            .into_iter()
-            .map(|store| store.device.clone())
-            .filter(|path| !dead.contains_key(path))
-            .collect()
+        missing.into_iter().filter(|path| !dead.contains_key(*path)).cloned().collect()
     }
 
     /// The groups that have no other complete copy than on the missing stores of `node`.

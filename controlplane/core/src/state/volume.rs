@@ -162,6 +162,7 @@ impl ClusterState {
         if wanted.group_count > GROUPS_PER_POOL && self.feature_level() < FeatureLevel::GROUP_COUNTS {
             return Err(CommandError::Field { field: "group_count" }.into());
         }
+        let wanted = &self.with_groups_of_home(wanted);
         let first = self.next.pool.0.checked_next_multiple_of(wanted.id_count());
         let ids = first.and_then(|first| Some([first, first.checked_add(wanted.id_count())?].map(PoolId)));
         let [id, next] = ids.ok_or(StateError::IdsUsedUp { what: "pool" })?;

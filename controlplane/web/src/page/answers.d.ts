@@ -14,6 +14,7 @@ type Store = {
   leaving: boolean;
   capacity_bytes: number;
   used_bytes: Maybe;
+  fullest_percent: Maybe;
   checksum_errors: Maybe;
   write_us_p99: Maybe;
   /** The page sets this if the disk announces its failure. */
@@ -172,6 +173,8 @@ type PolicyPlan = {
   expiring_snapshots: { name: string; is_spared: boolean }[];
 };
 
+type NumaNode = { title: string; shards: { shard: number; core: number; notes: string[] }[] };
+
 /** The answer of each path below `/api`. */
 type Answers = {
   session: Session;
@@ -181,6 +184,7 @@ type Answers = {
   space: Space;
   links: Link[];
   devices: Device[];
+  cores: NumaNode[];
   unused_disks: UnusedDisk[];
   volumes: Rows<Volume>;
   volume: { uses: Use[]; why: Why };

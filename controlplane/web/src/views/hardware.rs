@@ -1,4 +1,4 @@
-//! The devices of a node, the unused disks of this host, and the broken links between nodes.
+//! The devices and the cores of a node, the unused disks of this host, and the broken links between nodes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,6 +26,11 @@ const VIRTUAL: [&str; 6] = ["/dev/zram", "/dev/nbd", "/dev/ublk", "/dev/zd", "/d
 pub async fn devices(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let status = call!(caller, GetNode, proto::GetNodeRequest { name });
     Ok(Json(DeviceView::of(&status).map(value).collect()))
+}
+
+pub async fn cores(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
+    let report = call!(caller, GetNode, proto::GetNodeRequest { name }).cores.unwrap_or_default();
+    Ok(Json(xsan_client::view::cores::numa_nodes(&report).into_iter().map(value).collect()))
 }
 
 /// The links that the cluster distrusts. Unlike `network check`, this sends no probes.

@@ -35,16 +35,16 @@ fn is_empty(reactor: &Reactor) -> bool {
 fn a_dropped_receive_keeps_its_buffer_until_the_kernel_has_cancelled_it() {
     run(async |reactor| {
         let (pool, (own, mut other)) = (BufferPool::anonymous(16 << 20), UnixStream::pair().unwrap());
-        let free = pool.occupancy();
+        let used = pool.used_bytes();
         let mut receive = Box::pin(reactor.receive(own.as_raw_fd(), pool.alloc(4096).unwrap()));
         stage(receive.as_mut()).await;
         reactor.round().await;
         drop(receive);
-        assert_ne!(pool.occupancy(), free);
+        assert_ne!(pool.used_bytes(), used);
         while !is_empty(&reactor) {
             reactor.round().await;
         }
-        assert_eq!(pool.occupancy(), free);
+        assert_eq!(pool.used_bytes(), used);
         other.write_all(b"next").unwrap();
         assert_eq!(reactor.receive(own.as_raw_fd(), Vec::with_capacity(9)).await.1, b"next");
     });
@@ -137,7 +137,7 @@ fn buffers_that_were_sent_in_place_stay_allocated_until_the_kernel_releases_them
         let own = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let other = listener.accept().unwrap().0;
         let pool = BufferPool::anonymous(64 << 20);
-        let (free, releases) = (pool.occupancy(), Rc::new(Cell::new(0)));
+        let (used, releases) = (pool.used_bytes(), Rc::new(Cell::new(0)));
         // The peer reads nothing, so the last sends stay in the own socket.
         let (mut sends, mut expected) = (0, Vec::new());
         while releases.get() == sends {
@@ -154,7 +154,7 @@ fn buffers_that_were_sent_in_place_stay_allocated_until_the_kernel_releases_them
             sends += 1;
             sleep(Duration::from_millis(50)).await;
         }
-        assert_ne!(pool.occupancy(), free);
+        assert_ne!(pool.used_bytes(), used);
         std::iter::from_fn(|| pool.alloc(128 << 10))
             .collect::<Vec<_>>()
             .iter_mut()
@@ -168,7 +168,7 @@ fn buffers_that_were_sent_in_place_stay_allocated_until_the_kernel_releases_them
         while releases.get() < sends {
             sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(pool.occupancy(), free);
+        assert_eq!(pool.used_bytes(), used);
     });
 }
 

@@ -158,7 +158,7 @@ fn devices_match_a_model(driver: Driver) {
     assert!(expected.is_empty());
     assert_eq!(ring.in_flight(), 0);
     for pool in [pool, other_pool] {
-        assert!(pool.occupancy().iter().all(|(free, slots)| free == slots), "a buffer was kept: {pool:?}");
+        assert_eq!(pool.used_bytes(), 0, "a buffer was kept");
     }
     for (device, model) in bench.devices.iter().zip(&model) {
         let mut all = vec![0; DEVICE_PAGES * PAGE_SIZE];

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::disk::buffers::{BufferPool, CLASS_BYTES, Claim};
+use crate::disk::buffers::{Area, BufferPool, Claim};
 use crate::disk::runtime::spawn;
 use crate::gateway::Counters;
 
@@ -16,12 +16,12 @@ const JAM_CHECK: Duration = Duration::from_millis(50);
 /// A jam ends after this many checks, and has to be found again. Otherwise a busy class would stay jammed.
 pub(super) const JAM_CHECKS: u32 = 40;
 
-/// One size class of slots, shared by all connections of the gateway.
+/// The small or the large slots, shared by all connections of the gateway.
 #[derive(Default)]
 pub(super) struct Class {
-    pub slots_max: usize,
-    pub slots: Cell<usize>,
-    pub spare_slots: Cell<usize>,
+    pub bytes_max: usize,
+    pub bytes: Cell<usize>,
+    pub spare_bytes: Cell<usize>,
     /// Connections that wait for slots of this class and hold none.
     pub starving: RefCell<VecDeque<(u64, Waker)>>,
     /// Connections that wait for more slots of this class and already hold some.
@@ -34,7 +34,7 @@ pub(super) struct Class {
 
 impl Class {
     pub fn free(&self) -> usize {
-        self.slots_max.saturating_sub(self.slots.get())
+        self.bytes_max.saturating_sub(self.bytes.get())
     }
 
     pub fn first_starving(&self) -> Option<u64> {
@@ -67,11 +67,11 @@ impl Class {
 /// The part of a shard's pool that the connections of its gateways share.
 pub struct Share {
     pub(super) pool: &'static BufferPool,
-    pub(super) classes: [Class; CLASS_BYTES.len()],
+    pub(super) classes: [Class; Area::ALL.len()],
     pub(super) counters: Arc<Counters>,
     next_ticket: Cell<u64>,
     spare_bytes: usize,
-    /// Mapped at the first jam; `None` inside if that has failed.
+    /// Mapped at its first use; `None` inside if that has failed.
     spare: OnceCell<Option<&'static BufferPool>>,
     watcher: Cell<Option<Waker>>,
 }
@@ -87,10 +87,8 @@ impl Share {
     }
 
     pub(super) fn new(pool: &'static BufferPool, spare_bytes: usize, counters: Arc<Counters>) -> Rc<Self> {
-        let classes = pool.occupancy().map(|(_, slots)| Class {
-            slots_max: (slots - Claim::Client.leaves(slots)).max(1),
-            ..Class::default()
-        });
+        let classes = Area::ALL
+            .map(|area| Class { bytes_max: pool.room_for(Some(Claim::Client), area), ..Class::default() });
         let (next_ticket, spare, watcher) = Default::default();
         Rc::new(Self { pool, classes, counters, next_ticket, spare_bytes, spare, watcher })
     }
@@ -120,18 +118,19 @@ impl Share {
         self.classes.iter().for_each(Class::check_jam);
     }
 
-    /// The spare memory, if the class is jammed and `count` spare slots are free.
-    pub(super) fn spare_for(&self, class: usize, count: usize) -> Option<&'static BufferPool> {
+    /// The spare memory, if the class is jammed and `bytes` of that are free.
+    pub(super) fn spare_for(&self, class: usize, bytes: usize) -> Option<&'static BufferPool> {
         if self.classes[class].jam_checks.get() == 0 {
             return None;
         }
-        let map = || {
-            let failed =
-                |error: &_| tracing::warn!(%error, "the host has too little memory for spare buffers");
-            BufferPool::mapped(self.spare_bytes).inspect_err(failed).ok()
-        };
-        let spare = (*self.spare.get_or_init(map))?;
-        (self.classes[class].spare_slots.get() + count <= spare.occupancy()[class].1).then_some(spare)
+        let spare = self.spare()?;
+        (self.classes[class].spare_bytes.get() + bytes <= spare.room_for(None, Area::ALL[class]))
+            .then_some(spare)
+    }
+
+    pub(super) fn spare(&self) -> Option<&'static BufferPool> {
+        let failed = |error: &_| tracing::warn!(%error, "the host has too little memory for spare buffers");
+        *self.spare.get_or_init(|| BufferPool::mapped(self.spare_bytes).inspect_err(failed).ok())
     }
 }
 

@@ -4,8 +4,8 @@ use std::task::Context;
 
 use super::*;
 
-const LARGE: usize = CLASS_BYTES[3];
-/// Slots of the largest class that all connections share, in a pool of the default size.
+const LARGE: usize = crate::disk::buffers::CHUNK_BYTES;
+/// The largest slots that all connections share.
 const LARGE_SLOTS: usize = 12;
 
 fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
@@ -20,8 +20,8 @@ fn now<T>(future: impl Future<Output = T>) -> Option<T> {
 }
 
 fn share() -> Rc<Share> {
-    let share = Share::new(BufferPool::anonymous(64 << 20), 8 << 20, Arc::default());
-    assert_eq!(share.classes[3].slots_max, LARGE_SLOTS);
+    let share = Share::new(BufferPool::anonymous(32 * LARGE), 4 * LARGE, Arc::default());
+    assert_eq!(share.classes[1].bytes_max, LARGE_SLOTS * LARGE);
     share
 }
 
@@ -37,7 +37,7 @@ fn fill(budget: &Rc<Budget>) -> Vec<Permit> {
 #[test]
 fn slots_and_operations_are_both_bounded() {
     let small = |count| Slots::new(count, 1);
-    let budget = Budget::new(10 * CLASS_BYTES[0], 3, share());
+    let budget = Budget::new(10 * slot_bytes(1), 3, share());
     let mut first = now(budget.admit(small(6))).unwrap();
     assert!(budget.holds_buffers());
     assert!(now(budget.admit(small(6))).is_none(), "a slot counts whole, however few bytes it holds");
@@ -68,20 +68,38 @@ fn an_operation_larger_than_the_budget_runs_alone() {
 }
 
 /// One client that read none of its replies could hold every large buffer of its shard.
-///
-/// Its budget counted bytes, but 64 reads of 256 KiB take 64 slots of 1 MiB.
 #[test]
-fn one_connection_gets_half_and_two_a_third_each() {
+fn one_connection_gets_three_quarters_and_two_a_third_each() {
     let share = share();
     let budget = || Budget::new(usize::MAX, 256, share.clone());
     let (first, second) = (budget(), budget());
     let mut held = fill(&first);
-    assert_eq!(held.len(), LARGE_SLOTS / 2);
+    assert_eq!(held.len(), LARGE_SLOTS * 3 / 4);
     let others = fill(&second);
-    assert_eq!(others.len(), LARGE_SLOTS / 4);
+    assert_eq!(others.len(), 2);
     held.truncate(4);
     assert_eq!(others.len() + fill(&second).len(), 4);
     assert!(now(budget().admit(large(1))).is_some(), "some slots are always left for the next connection");
+}
+
+/// One connection got 6 reads of 256 KiB to the devices, and 26 of 32 KiB.
+#[test]
+fn one_connection_keeps_many_disks_busy_with_the_default_memory() {
+    let bytes_max = crate::gateway::nbd::Options::default().bytes_in_flight_max;
+    let budget = Budget::new(bytes_max, 256, Share::new(BufferPool::anonymous(64 << 20), 0, Arc::default()));
+    let depth =
+        |length| Vec::from_iter(std::iter::from_fn(|| now(budget.admit(Slots::new(1, length))))).len();
+    assert_eq!([4, 32, 64, 256, 1024].map(|kib| depth(kib << 10)), [256, 204, 256, 69, 17]);
+}
+
+#[test]
+fn a_large_write_passes_few_buffers_that_are_scattered_over_all_chunks() {
+    let share = share();
+    let all = Vec::from_iter(std::iter::from_fn(|| share.pool.alloc_for(Claim::Client, LARGE / 16)));
+    let _stuck = Vec::from_iter(all.into_iter().step_by(16));
+    assert!(share.pool.alloc_for(Claim::Client, LARGE).is_none());
+    let permit = now(Budget::new(usize::MAX, 256, share.clone()).admit(large(1))).unwrap();
+    assert!(now(permit.buffer(LARGE)).is_some());
 }
 
 #[test]
@@ -120,7 +138,7 @@ fn a_connection_that_leaves_the_queue_lets_the_next_in() {
     assert!(poll(narrow.as_mut()).is_none());
     drop(wide);
     assert!(poll(narrow.as_mut()).is_some());
-    assert!(share.classes[3].starving.borrow().is_empty());
+    assert!(share.classes[1].starving.borrow().is_empty());
 }
 
 #[test]

@@ -51,6 +51,10 @@ impl Sharing {
         Self { node, gateways, last_ns: now_ns, volumes: HashMap::new() }
     }
 
+    pub fn gateways(&self) -> &Counters {
+        &self.gateways
+    }
+
     /// Takes the report of another node.
     pub fn on_demand(&mut self, from: NodeId, demand: Demand, now_ns: u64) {
         if let Some(shared) = self.volumes.get_mut(&demand.volume) {

@@ -85,7 +85,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             connections_max: 1024,
-            bytes_in_flight_max: 16 * 1024 * 1024,
+            bytes_in_flight_max: 32 << 20,
             operations_in_flight_max: 256,
             spare_bytes: 256 << 20,
             receive_bytes: 256 * 1024,

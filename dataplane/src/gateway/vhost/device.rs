@@ -274,7 +274,7 @@ impl<V: Volumes> Device<V> {
         }
     }
 
-    /// See [`Connection::announce_size`]. Only the device of queue 0 does this, because the front end reads its map.
+    /// See [`Connection::announce_size`]. Only the device at the socket does this, because the front end reads its map.
     pub fn announce_size(&self) {
         if let Some(present) = self.volumes.present(self.volume) {
             self.connection.announce_size(present.size_bytes);

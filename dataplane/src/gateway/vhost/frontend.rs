@@ -153,7 +153,7 @@ impl<V: Volumes> Frontend<V> {
         };
         vring.is_running = true;
         self.remote.get(index, move |device| device.start_queue(index, setup)).or_else(refuse)?;
-        self.remote.get(0, |device| device.announce_size());
+        self.remote.at_socket(|device| device.announce_size());
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     }
 
     fn get_features(&mut self) -> Result<u64> {
-        let export = self.remote.get(0, |device| device.export());
+        let export = self.remote.at_socket(|device| device.export());
         export
             .map(|export| config::features(export.is_read_only))
             .ok_or(Error::InvalidOperation("the volume is deleted"))
@@ -315,7 +315,7 @@ impl<V: Volumes> VhostUserBackendReqHandlerMut for Frontend<V> {
     }
 
     fn get_config(&mut self, offset: u32, size: u32, _: VhostUserConfigFlags) -> Result<Vec<u8>> {
-        let size_bytes = self.remote.get(0, |device| device.read_size_bytes());
+        let size_bytes = self.remote.at_socket(|device| device.read_size_bytes());
         let mut space = config::space(size_bytes.ok_or(Error::InvalidOperation("the volume is deleted"))?);
         // `vhost` has checked that both are at most 4096.
         space.resize(space.len().max((offset + size) as usize), 0);

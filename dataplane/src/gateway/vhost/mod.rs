@@ -2,7 +2,7 @@
 //!
 //! Each volume has a Unix socket of its own, `DATA_DIR/vhost/VOLUME_ID.sock`. These files are the only state:
 //! a restarted process serves all sockets that it finds, and QEMU connects again.
-//! A socket belongs to one shard, and volumes take turns by their ids. The queues of a disk take turns from there on.
+//! A socket belongs to one shard, and volumes take turns by their ids. `places` chooses the shards of its queues.
 //!
 //! - `frontend` answers the control messages of one connection, on a thread of its own. `handshake` precedes them.
 //! - `device` and `queue` take the requests from the guest's rings on one shard, and `job` carries them out.
@@ -33,6 +33,7 @@ mod inflight;
 mod job;
 mod memory;
 mod notify;
+mod places;
 mod queue;
 mod remote;
 mod request;
@@ -119,7 +120,7 @@ impl<V: Volumes> Gateway<V> {
         (shards, shard): (Shards<V>, usize),
     ) -> Self {
         let mut found = socket::find(&options.directory);
-        found.retain(|volume| shards.of(*volume, 0) == shard);
+        found.retain(|volume| shards.places.of_socket(*volume) == shard);
         let gateway = Self(Rc::new(Inner {
             volumes,
             options,
@@ -138,7 +139,7 @@ impl<V: Volumes> Gateway<V> {
 
     /// Whether this shard serves the socket on which virtual machines reach a volume.
     pub fn has_socket(&self, volume: VolumeId) -> bool {
-        self.0.shards.of(volume, 0) == self.0.shard
+        self.0.shards.places.of_socket(volume) == self.0.shard
     }
 
     fn path(&self, volume: VolumeId) -> PathBuf {

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
-use xsan_formats::ids::VolumeId;
+use xsan_common::host::process;
 
 use super::Gateway;
 use super::connection::{Connection, lock};
 use super::device::Device;
+use super::places::Places;
 use crate::disk::eventfd::EventFd;
 use crate::volume::request::Volumes;
 
@@ -22,31 +23,28 @@ struct Inbox<V: Volumes> {
 }
 
 /// The gateways of all shards of the process, as any thread reaches them.
-pub struct Shards<V: Volumes>(Arc<[Inbox<V>]>);
+pub struct Shards<V: Volumes> {
+    inboxes: Arc<[Inbox<V>]>,
+    pub(super) places: Arc<Places>,
+}
 
 impl<V: Volumes> Clone for Shards<V> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
+        Self { inboxes: Arc::clone(&self.inboxes), places: Arc::clone(&self.places) }
     }
 }
 
 impl<V: Volumes> Shards<V> {
-    pub fn new(count: usize) -> io::Result<Self> {
+    /// - `numa_nodes`: that of each shard.
+    pub fn new(numa_nodes: Vec<usize>) -> io::Result<Self> {
         let inbox = |_| Ok(Inbox { queue: Mutex::default(), wake: EventFd::new()? });
-        (0..count).map(inbox).collect::<io::Result<_>>().map(Self)
-    }
-
-    /// The shard of a queue. That of queue 0 also has the volume's socket.
-    ///
-    /// Every connection of a volume gets the same answer. So one thread sees the end of a connection before it lets
-    /// the next one use the same ring.
-    pub(super) fn of(&self, volume: VolumeId, queue: u32) -> usize {
-        (volume.0 as usize + queue as usize) % self.0.len()
+        let inboxes = numa_nodes.iter().map(inbox).collect::<io::Result<_>>()?;
+        Ok(Self { inboxes, places: Arc::new(Places::new(numa_nodes)) })
     }
 
     /// Runs the work for one shard, for ever.
     pub(super) async fn serve(self, shard: usize, gateway: Gateway<V>) {
-        let Inbox { queue, wake } = &self.0[shard];
+        let Inbox { queue, wake } = &self.inboxes[shard];
         let mut waiter = wake.waiter().expect("a starting process has free file descriptors");
         loop {
             waiter.wait().await.expect("the runtime's ring reads an eventfd");
@@ -65,7 +63,8 @@ pub struct Remote<V: Volumes> {
 
 impl<V: Volumes> Remote<V> {
     pub fn new(shards: Shards<V>, connection: Arc<Connection>) -> Self {
-        Self { used: [shards.of(connection.volume, 0)].into(), shards, connection }
+        shards.places.on_connected(connection.volume);
+        Self { used: [shards.places.of_socket(connection.volume)].into(), shards, connection }
     }
 
     fn begin<T: Send + 'static>(
@@ -74,7 +73,7 @@ impl<V: Volumes> Remote<V> {
         work: impl FnOnce(&Gateway<V>, Rc<Device<V>>, Sender<T>) + Send + 'static,
     ) -> Receiver<T> {
         let ((sender, reply), connection) = (channel(), Arc::clone(&self.connection));
-        let Inbox { queue, wake } = &self.shards.0[shard];
+        let Inbox { queue, wake } = &self.shards.inboxes[shard];
         lock(queue).push_back(Box::new(move |gateway| work(gateway, gateway.device_of(&connection), sender)));
         wake.signal();
         reply
@@ -86,7 +85,8 @@ impl<V: Volumes> Remote<V> {
         queue: u32,
         work: impl FnOnce(Rc<Device<V>>, Sender<T>) + Send + 'static,
     ) -> T {
-        let shard = self.shards.of(self.connection.volume, queue);
+        let Connection { volume, pid, .. } = *self.connection;
+        let shard = self.shards.places.of_queue(volume, queue, || process::numa_node(pid));
         self.used.insert(shard);
         receive(self.begin(shard, |_, device, reply| work(device, reply)))
     }
@@ -100,6 +100,12 @@ impl<V: Volumes> Remote<V> {
         self.run(queue, move |device, reply| send(&reply, work(&device)))
     }
 
+    /// Like [`Self::get`], on the shard that has the socket.
+    pub fn at_socket<T: Send + 'static>(&self, work: impl FnOnce(&Rc<Device<V>>) -> T + Send + 'static) -> T {
+        let shard = self.shards.places.of_socket(self.connection.volume);
+        receive(self.begin(shard, |_, device, reply| send(&reply, work(&device))))
+    }
+
     /// Runs `work` on all devices at the same time, and waits for their replies.
     pub fn run_all(
         &self,
@@ -107,6 +113,12 @@ impl<V: Volumes> Remote<V> {
     ) {
         let replies = Vec::from_iter(self.used.iter().map(|shard| self.begin(*shard, work.clone())));
         replies.into_iter().for_each(receive);
+    }
+}
+
+impl<V: Volumes> Drop for Remote<V> {
+    fn drop(&mut self) {
+        self.shards.places.on_ended(self.connection.volume);
     }
 }
 

@@ -54,6 +54,7 @@ use reads::ColdRead;
 const BATCH_UNITS: usize = PAGES_PER_WRITE_MAX / PAGES_PER_UNIT;
 /// Most groups of a shard with a batch in flight. Each takes two of the largest buffers.
 const RUNNING_MAX: usize = 4;
+const POOL_BYTES_PER_RUNNING: usize = 20 << 20;
 /// Most steps in one call. A step that examines one block takes about a microsecond.
 const STEPS_MAX: usize = 512;
 /// Most blocks of a group that are known to have damaged fragments. A deep scrub finds the others.
@@ -182,8 +183,7 @@ impl Cold {
 
     /// Lets the ready groups take steps in turn.
     fn run(&mut self, groups: &mut Groups, context: &mut Context<'_>) {
-        let [.., (_, large_buffers)] = context.shared.pool.occupancy();
-        let running_max = (large_buffers / 8).clamp(1, RUNNING_MAX);
+        let running_max = (context.shared.pool.arena().1 / POOL_BYTES_PER_RUNNING).clamp(1, RUNNING_MAX);
         for _ in 0..STEPS_MAX {
             let Some(id) = self.take_ready(running_max) else { return };
             // A group that cannot work now is queued again by a later visit.

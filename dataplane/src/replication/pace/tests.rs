@@ -183,3 +183,32 @@ fn beside_such_stalls_it_still_yields_to_the_clients_that_it_delays() {
         assert!((50 << 20..=100 << 20).contains(&rate) && delayed < 0.01);
     }
 }
+
+/// At the lowest rate, a disk of 15 TB among three hosts took 22 days, and the weekly scrub 14.
+#[test]
+fn deadlines_raise_the_floor_up_to_a_quarter_of_the_devices() {
+    const DAY: u64 = 86_400;
+    let granted_in_a_day = |floors, work| {
+        let mut pace = Pace { floors, rate: RATE_MIN, allowance: 0, ..Pace::default() };
+        let mut bytes = 0;
+        for ms in 0..32_000 {
+            (pace.rate, pace.busy_until) = (RATE_MIN, u64::MAX);
+            while pace.grant(ms * 1_000_000, work, 64 << 10) {
+                bytes += 64 << 10;
+            }
+        }
+        bytes * DAY / 32
+    };
+    let mut workload =
+        Workload { bytes: 5 << 40, degraded_bytes: 7 << 40, scrub_seconds: 7 * DAY, device_rate: 512 << 20 };
+    let floors = Floors::default().next(workload);
+    assert!((7 << 40..8 << 40).contains(&granted_in_a_day(floors, Work::Rebuild)));
+    assert!((5 << 40..6 << 40).contains(&(7 * granted_in_a_day(floors, Work::Scrub))));
+    assert!(granted_in_a_day(floors, Work::Merge) <= RATE_MIN * DAY);
+    workload.degraded_bytes = 1 << 30;
+    assert_eq!(floors.next(workload), floors);
+    (workload.degraded_bytes, workload.scrub_seconds) = (0, 0);
+    assert_eq!(floors.next(workload), Floors::default());
+    workload.degraded_bytes = 100 << 40;
+    assert_eq!(floors.next(workload).rebuild, 128 << 20);
+}

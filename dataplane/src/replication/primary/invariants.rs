@@ -78,7 +78,13 @@ impl Primary {
             assert!(member.synced || member.node != own, "the primary never loses itself");
             if member.synced {
                 assert!(member.sent == replica.last.seq, "a synced member gets every entry");
-                let has = member.info.map_or(durable, |info| info.last.seq.max(durable));
+                // The quorum counts the primary's own entries later, if they wait for a flush. Its journal has them.
+                let known = if member.node == own {
+                    Some(replica.durable)
+                } else {
+                    member.info.map(|info| info.last.seq)
+                };
+                let has = known.map_or(durable, |known| known.max(durable));
                 assert!(replica.has_from(has.next()), "the entries that a synced member may lack are kept");
             }
         }

@@ -9,22 +9,14 @@ use hwlocality::object::types::ObjectType;
 use hwlocality::topology::builder::BuildFlags;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use xsan_common::host::cores::list_in;
 use xsan_common::host::process;
 
 use super::plan::{Host, Pin, Thread};
 
-/// With these, hwloc describes another machine.
-const FOREIGN_TOPOLOGIES: [&str; 4] =
+/// With these, hwloc would describe another machine.
+pub const FOREIGN_TOPOLOGIES: [&str; 4] =
     ["HWLOC_SYNTHETIC", "HWLOC_XMLFILE", "HWLOC_FSROOT", "HWLOC_CPUID_PATH"];
-
-/// Makes hwloc read this host, whatever the environment says.
-///
-/// # Safety
-/// The process has no other thread.
-pub unsafe fn ignore_foreign_topologies() {
-    // SAFETY: no other thread reads the environment.
-    FOREIGN_TOPOLOGIES.into_iter().for_each(|name| unsafe { std::env::remove_var(name) });
-}
 
 /// Returns the whole host, also the parts outside of the cpuset: a disk may lie there.
 pub fn topology() -> io::Result<Topology> {
@@ -37,8 +29,17 @@ pub fn topology() -> io::Result<Topology> {
 ///
 /// A thread that hwloc does not know is a core of its own on node 0. Some containers show other numbers in sysfs.
 pub fn read(topology: Option<&Topology>, card: Option<usize>) -> io::Result<Host> {
+    let (inherited, mut host) = (threads_of(None)?, describe(topology, permitted()?, card));
+    for thread in &mut host.threads {
+        thread.speed = speed(Path::new("/sys/devices"), thread.number);
+        thread.is_inherited = inherited.contains(&thread.number);
+    }
+    Ok(host)
+}
+
+/// The places of these threads in a topology.
+pub fn describe(topology: Option<&Topology>, numbers: Vec<usize>, card: Option<usize>) -> Host {
     let objects = |kind| topology.into_iter().flat_map(move |topology| topology.objects_with_type(kind));
-    let inherited = threads_of(None)?;
     let thread = |number| {
         let unit = objects(ObjectType::PU).find(|unit| unit.os_index() == Some(number));
         let core = unit.and_then(|unit| unit.first_ancestor_with_type(ObjectType::Core));
@@ -46,11 +47,11 @@ pub fn read(topology: Option<&Topology>, card: Option<usize>) -> io::Result<Host
             number,
             core: core.map_or(CpuSet::MAX_CPU + number, |core| core.logical_index()),
             numa_node: unit.and_then(|unit| unit.nodeset()?.first_set()).map_or(0, usize::from),
-            speed: speed(Path::new("/sys/devices"), number),
-            is_inherited: inherited.contains(&number),
+            speed: 1,
+            is_inherited: true,
         }
     };
-    let (threads, mut sockets) = (Vec::from_iter(permitted()?.into_iter().map(thread)), BTreeMap::new());
+    let (threads, mut sockets) = (Vec::from_iter(numbers.into_iter().map(thread)), BTreeMap::new());
     for package in objects(ObjectType::Package) {
         for node in package.nodeset().iter().flat_map(|nodes| nodes.iter_set()) {
             sockets.entry(usize::from(node)).or_insert_with(|| package.logical_index());
@@ -59,7 +60,7 @@ pub fn read(topology: Option<&Topology>, card: Option<usize>) -> io::Result<Host
     for thread in &threads {
         sockets.entry(thread.numa_node).or_insert(0);
     }
-    Ok(Host { threads, sockets, card })
+    Host { threads, sockets, card }
 }
 
 /// The hardware threads on which a thread may run. `None` is the calling one.
@@ -82,24 +83,6 @@ fn permitted() -> io::Result<Vec<usize>> {
         threads_of(None)
     });
     asking?.join().expect("the thread does not panic")
-}
-
-/// Reads a list of the kernel, such as `0-3,6`. A missing file is an empty list.
-pub fn list_in(file: &Path) -> Vec<usize> {
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(first.parse().ok()?..=last.parse().ok()?)
-    };
-    fs::read_to_string(file).unwrap_or_default().trim().split(',').filter_map(range).flatten().collect()
-}
-
-/// Writes ascending numbers as such a list.
-pub fn list_of(numbers: &[usize]) -> String {
-    let range = |run: &[usize]| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    };
-    Vec::from_iter(numbers.chunk_by(|a, b| a + 1 == *b).map(range)).join(",")
 }
 
 /// Intel lists its big cores, Arm gives each core a capacity, and AMD's small cores have a lower clock.
@@ -153,7 +136,6 @@ mod tests {
         assert!(!is_first_faster());
         write("cpu_core/cpus", "0-1,6\n");
         assert!(is_first_faster());
-        assert_eq!(list_of(&list_in(&devices.path().join("cpu_core/cpus"))), "0-1,6");
     }
 
     #[test]

@@ -1,28 +1,31 @@
 //! Places the shards: their cores, their memory, the kernel's workers, and their stores.
 //!
-//! `host` and `nearness` read the machine, `plan` decides, and `watch` compares the result with the kernel's state.
+//! `host` reads this machine and `foreign` another one, `plan` decides, and `watch` compares the result with the kernel's state.
 //! Used by `boot`, `devices` and `examine`.
 
+mod foreign;
 pub mod host;
-mod nearness;
 pub mod plan;
 mod watch;
 
 use std::io;
+use std::path::{Path, PathBuf};
 
 use core_affinity::CoreId;
 use hwlocality::Topology;
 use hwlocality::memory::binding::{MemoryBindingFlags, MemoryBindingPolicy};
 use hwlocality::object::types::ObjectType;
-use xsan_common::config::{Device, DeviceChanges, NodeConfig, Numa, Role};
+use xsan_common::config::{Device, DeviceChanges, Identities, Media, NodeConfig, Numa, Role};
+use xsan_common::host::cores::list_of;
+use xsan_common::host::{disks, nearness};
 use xsan_formats::error::Code;
 use xsan_formats::ids::ShardIndex;
-use xsan_formats::proto::DevicePlace;
+use xsan_formats::proto::{CorePlan, CoreReport, DevicePlace};
 
 use crate::disk::buffers::BufferPool;
 use crate::disk::os;
 use crate::disk::reactor::Reactor;
-use plan::{Disk, Distance, Host, Thread, Wish};
+use plan::{Disk, Distance, Drive, Host, Pin, Thread, Wish};
 use watch::Watched;
 
 #[derive(Debug, thiserror::Error)]
@@ -35,6 +38,8 @@ pub enum CoresError {
     Unknown { source: io::Error },
     #[error("{bytes} bytes of memory for shard buffers: {source}")]
     Memory { bytes: usize, source: io::Error },
+    #[error("{file}: {problem}")]
+    Foreign { file: PathBuf, problem: String },
 }
 
 impl CoresError {
@@ -43,6 +48,7 @@ impl CoresError {
             Self::NotPermitted { .. } | Self::None => Code::ConfigInvalid,
             Self::Unknown { .. } => Code::HostShort,
             Self::Memory { .. } => Code::MemoryShort,
+            Self::Foreign { .. } => Code::InvalidArgument,
         }
     }
 }
@@ -53,21 +59,46 @@ pub struct Cores {
     topology: Option<&'static Topology>,
     host: Host,
     shards: Vec<Thread>,
+    /// The shards among which new drives are divided.
+    budget: usize,
+    /// The device and the place of each store that a start would open or format.
+    stores: Vec<(String, Disk)>,
     numa: Numa,
     is_polling: bool,
     watched: Watched,
 }
 
-/// The capacity devices that a start would use. The start reports an unusable list of changes later.
+/// The devices that a start would use. The start reports an unusable list of changes later.
+fn listed_devices(config: &NodeConfig) -> Vec<Device> {
+    DeviceChanges::load(config).unwrap_or_default().0.devices(config)
+}
+
 pub fn capacity_devices(config: &NodeConfig) -> Vec<Device> {
-    let devices = DeviceChanges::load(config).unwrap_or_default().0.devices(config);
-    devices.into_iter().filter(|device| device.role == Role::Capacity).collect()
+    listed_devices(config).into_iter().filter(|device| device.role == Role::Capacity).collect()
 }
 
 fn disk(device: &Device) -> Disk {
     // The file of a store does not exist before the first start.
     let path = device.path.ancestors().find(|path| path.exists());
     Disk { numa_node: path.and_then(nearness::of_device), thread: device.core.map(usize::from) }
+}
+
+/// The capacity devices among all devices of a node.
+fn drives(all: &[Device]) -> Vec<Drive> {
+    let capacities = || all.iter().filter(|device| device.role == Role::Capacity);
+    // A divided device cannot use the cache device that the operator has meant for it.
+    let are_cached =
+        capacities().count() < all.len() && capacities().all(|device| device.media == Media::Ssd);
+    let drive = |device: &Device| Drive {
+        disk: disk(device),
+        is_fast: device.media == Media::Ssd
+            && device.core.is_none()
+            && !are_cached
+            && nearness::is_nvme(&device.path),
+        size_bytes: disks::size_bytes(&device.path).unwrap_or(0),
+        stores: device.stores,
+    };
+    capacities().map(drive).collect()
 }
 
 impl Cores {
@@ -93,23 +124,93 @@ impl Cores {
             host::topology().inspect_err(unread).ok().map(|topology| &*Box::leak(Box::new(topology)));
         let host = host::read(topology, nearness::of_card(config.cluster.bind_ip));
         let host = host.map_err(|source| CoresError::Unknown { source })?;
-        let disks = Vec::from_iter(capacity_devices(config).iter().map(disk));
+        let (identities, mut devices) =
+            (Identities::load(&config.cluster.data_dir).ok().flatten(), listed_devices(config));
+        for device in &mut devices {
+            let known = identities.as_ref().and_then(|identities| identities.at(&device.path));
+            let stays = known.filter(|known| known.is_spared || !config.force_format.contains(&device.path));
+            device.stores = stays.map(|known| known.stores).or(device.stores);
+        }
+        let names = devices.iter().filter(|device| device.role == Role::Capacity);
+        let names = Vec::from_iter(names.map(|device| device.path.display().to_string()));
         let pins = if matches!(wish, Wish::Named(_)) { Vec::new() } else { host::pins() };
-        let shards = host.choose(wish, &disks, &pins).map_err(|core| {
+        Ok(Self { topology, ..Self::plan(config, host, (&names, &drives(&devices)), wish, &pins)? })
+    }
+
+    fn plan(
+        config: &NodeConfig,
+        host: Host,
+        (names, drives): (&[String], &[Drive]),
+        wish: Wish<'_>,
+        pins: &[Pin],
+    ) -> Result<Self, CoresError> {
+        let (budget, mut stores) = (host.budget(wish), Vec::new());
+        for ((name, drive), count) in names.iter().zip(drives).zip(plan::divide(drives, budget)) {
+            stores.extend(std::iter::repeat_n((name.clone(), drive.disk), count.into()));
+        }
+        let disks = Vec::from_iter(stores.iter().map(|(_, disk)| *disk));
+        let threads = host.choose(wish, &disks, pins).map_err(|core| {
             let permitted = Vec::from_iter(host.threads.iter().map(|thread| thread.number));
-            CoresError::NotPermitted { core, permitted: host::list_of(&permitted) }
+            CoresError::NotPermitted { core, permitted: list_of(&permitted) }
         })?;
+        let shards = threads.repeat(config.dataplane.shards_per_core.into());
         if shards.is_empty() {
             return Err(CoresError::None);
         }
-        Ok(Self {
-            topology,
-            watched: Watched::new(&host, &shards),
-            host,
-            shards,
-            numa: config.dataplane.numa,
-            is_polling: !config.dataplane.poll.is_zero(),
-        })
+        let (numa, is_polling) = (config.dataplane.numa, !config.dataplane.poll.is_zero());
+        let watched = Watched::new(&host, &shards);
+        Ok(Self { topology: None, host, shards, budget, stores, numa, is_polling, watched })
+    }
+
+    /// The best plan for this host, for `xsan-cli tune`. With `is_kept`, it has the configured cores.
+    ///
+    /// # Errors
+    /// 8 `ConfigInvalid`.
+    pub fn tuned(config: &NodeConfig, is_kept: bool) -> Result<CorePlan, CoresError> {
+        let present = config.dataplane.named_cores().unwrap_or_default();
+        let cores =
+            if is_kept { Self::configured(config)? } else { Self::new(config, Wish::Modest(&present))? };
+        let (pins, is_chosen) =
+            (host::pins(), |number: &&usize| cores.shards.iter().any(|one| one.number == **number));
+        let flaw =
+            |number: &usize| format!("core {number} {}", cores.host.flaw(*number, &cores.shards, &pins));
+        let mut reasons = Vec::from_iter(present.iter().filter(|number| !is_chosen(number)).map(flaw));
+        if (1..cores.shards.len()).contains(&present.len()) {
+            reasons.push(format!("the stores and their clients can use {} shards", cores.shards.len()));
+        }
+        Ok(CorePlan { places: Some(cores.planned_report()), reasons })
+    }
+
+    /// Like `tuned`, for the host of a topology file. `foreign::read` explains the arguments.
+    ///
+    /// # Errors
+    /// 2 `InvalidArgument`.
+    pub fn foreign(file: &Path, devices: &[String], card: Option<&str>) -> Result<CorePlan, CoresError> {
+        let (host, drives) = foreign::read(file, devices, card)?;
+        let cores = Self::plan(&NodeConfig::default(), host, (devices, &drives), Wish::Modest(&[]), &[])?;
+        Ok(CorePlan { places: Some(cores.planned_report()), reasons: Vec::new() })
+    }
+
+    /// The places that a start would give the shards and the stores.
+    pub fn planned_report(&self) -> CoreReport {
+        let disks = Vec::from_iter(self.stores.iter().map(|(_, disk)| *disk));
+        let shards = self.host.assign(&self.shards, &mut vec![0; self.shards.len()], &disks);
+        let places =
+            shards.into_iter().zip(&self.stores).map(|(shard, (name, disk))| self.place(shard, name, *disk));
+        self.report_devices(places.collect());
+        self.report()
+    }
+
+    /// The number of stores that a format gives `new`. `others` may have it too.
+    pub fn stores_of_new(&self, new: &Device, others: &[Device]) -> u8 {
+        let all = Vec::from_iter(others.iter().filter(|other| other.path != new.path).chain([new]).cloned());
+        plan::divide(&drives(&all), self.budget).pop().expect("it is a capacity device")
+    }
+
+    /// Whether two shards are on different sockets.
+    pub fn are_far(&self, one: ShardIndex, other: ShardIndex) -> bool {
+        let [one, other] = [one, other].map(|shard| &self.shards[usize::from(shard.0)]);
+        self.host.distance(one, Some(other.numa_node)) == Distance::OtherSocket
     }
 
     /// The hardware thread of each shard.
@@ -117,28 +218,33 @@ impl Cores {
         &self.shards
     }
 
-    /// Returns the shard of each device. `loads` has the number of stores of each shard, and gets the new ones.
+    /// Returns the shards of devices with that many stores. `loads` has the stores of each shard, and gets the new ones.
     pub fn assign<'a>(
         &self,
         loads: &mut [usize],
-        devices: impl Iterator<Item = &'a Device>,
-    ) -> Vec<ShardIndex> {
-        let shards = self.host.assign(&self.shards, loads, &Vec::from_iter(devices.map(disk)));
-        shards.into_iter().map(|shard| ShardIndex(shard as u16)).collect()
+        devices: impl Iterator<Item = (&'a Device, u8)>,
+    ) -> Vec<Vec<ShardIndex>> {
+        let devices = Vec::from_iter(devices.map(|(device, count)| vec![disk(device); count.into()]));
+        let mut shards = self.host.assign(&self.shards, loads, &devices.concat()).into_iter();
+        let of_device = |stores: &Vec<Disk>| {
+            shards.by_ref().take(stores.len()).map(|shard| ShardIndex(shard as u16)).collect()
+        };
+        devices.iter().map(of_device).collect()
     }
 
-    /// Notes the shard of each capacity device for `report`.
-    pub fn set_devices<'a>(&self, devices: impl Iterator<Item = (ShardIndex, &'a Device)>) {
-        let place = |(shard, device): (ShardIndex, &Device)| {
-            let (shard, numa_node) = (usize::from(shard.0), disk(device).numa_node);
-            let place = DevicePlace {
-                path: device.path.display().to_string(),
-                numa_node: numa_node.map(|node| node as u32),
-                is_far: self.host.distance(&self.shards[shard], numa_node) == Distance::OtherSocket,
-            };
-            (shard, place)
-        };
-        self.report_devices(devices.map(place).collect());
+    /// Notes the shards of each capacity device for `report`.
+    pub fn set_devices<'a>(&self, devices: impl Iterator<Item = (&'a [ShardIndex], &'a Device)>) {
+        let mut places = Vec::new();
+        for (shards, device) in devices {
+            let (name, disk) = (device.path.display().to_string(), disk(device));
+            places.extend(shards.iter().map(|shard| self.place(shard.0.into(), &name, disk)));
+        }
+        self.report_devices(places);
+    }
+
+    fn place(&self, shard: usize, name: &str, Disk { numa_node, .. }: Disk) -> (usize, DevicePlace) {
+        let is_far = self.host.distance(&self.shards[shard], numa_node) == Distance::OtherSocket;
+        (shard, DevicePlace { path: name.to_owned(), numa_node: numa_node.map(|node| node as u32), is_far })
     }
 
     /// Pins the calling thread to the core of a shard, and returns its buffers.

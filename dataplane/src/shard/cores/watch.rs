@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::process::Pid;
 use rustix::thread::sched_setaffinity;
 use xsan_common::config::Numa;
+use xsan_common::host::cores::list_of;
 use xsan_common::host::process;
 use xsan_formats::proto::{CoreReport, DevicePlace, NumaNode, ShardPlace};
 
@@ -38,7 +39,7 @@ impl Watched {
         let numa_nodes = host.sockets.iter().map(|(node, socket)| {
             let own = host.threads.iter().filter(|thread| thread.numa_node == *node);
             let numbers = Vec::from_iter(BTreeSet::from_iter(own.map(|thread| thread.number)));
-            NumaNode { number: *node as u32, socket: *socket as u32, cores: host::list_of(&numbers) }
+            NumaNode { number: *node as u32, socket: *socket as u32, cores: list_of(&numbers) }
         });
         let place = |thread: &Thread| ShardPlace {
             core: thread.number as u32,
@@ -113,7 +114,7 @@ impl Cores {
 /// Returns the cores of a shard that cannot get its own again.
 fn keep_pinned(id: Pid, core: usize) -> Option<String> {
     let present = host::threads_of(Some(id)).ok().filter(|present| *present != [core])?;
-    let runs_on = host::list_of(&present);
+    let runs_on = list_of(&present);
     if sched_setaffinity(Some(id), &host::set_of([core])).is_err() {
         return Some(runs_on);
     }

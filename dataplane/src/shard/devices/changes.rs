@@ -2,12 +2,12 @@
 //!
 //! A removal has these steps:
 //! 1. The store is noted as leaving, in the data directory and then in the cluster map. Its replicas move away.
-//! 2. Its shard closes it when no group of the map names it.
+//! 2. Its shard closes it when no group of the map names it, or another store of its device.
 //! 3. The device leaves the list in the data directory. Then it is erased, unless its store has failed.
 //!
 //! Invariant: the list in the data directory has every store that the cluster can know. So a restart finds them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ use xsan_common::host::disks;
 use xsan_formats::disk::StoreFormat;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{ShardIndex, StoreId};
+use xsan_formats::limits::DEVICE_STORES_MAX;
 use xsan_formats::proto::change_device_request::Change;
 use xsan_formats::proto::link_message::Body;
 use xsan_formats::{map, policy, proto};
@@ -186,9 +187,7 @@ impl DeviceManager {
         for store in &mut self.process.stores {
             store.leaving = self.set.changes.leaving.iter().any(|path| path == Path::new(&store.device));
         }
-        self.set
-            .cores
-            .set_devices(self.set.capacities.iter().map(|capacity| (capacity.shard, &capacity.listed)));
+        self.set.cores.set_devices(self.set.capacities.iter().map(|one| (&one.shards[..], &one.listed)));
         let news = DeviceNews {
             hello: hello(&self.process, &self.damaged_stores),
             caches: self.set.cache_statuses(),
@@ -227,13 +226,24 @@ impl DeviceManager {
             Some(policy::Media::Hdd) => Media::Hdd,
             _ => detected,
         };
-        let listed = Listed {
-            path,
-            media,
-            role: if add.is_cache { Role::Cache } else { Role::Capacity },
-            write_cache: None,
-            core: None,
+        let role = if add.is_cache { Role::Cache } else { Role::Capacity };
+        let stores = u8::try_from(add.stores).ok().filter(|count| *count <= DEVICE_STORES_MAX);
+        let Some(stores) = stores else {
+            return refused(
+                &path,
+                Code::InvalidArgument,
+                format!("can have at most {DEVICE_STORES_MAX} stores"),
+            );
         };
+        let listed =
+            Listed { role, stores: Some(stores).filter(|count| *count > 0), ..Listed::new(path, media) };
+        if let Some(problem) = listed.stores_problem() {
+            return refused(
+                &listed.path,
+                Code::InvalidArgument,
+                format!("cannot be divided: {problem}; if it is an SSD for capacity, add --type ssd"),
+            );
+        }
         let found = self.set.find(&listed, add.force_format)?;
         if let Some(missing) =
             self.set.look(&listed.path)?.id().and_then(|id| self.set.identities.with_id(id))
@@ -287,6 +297,7 @@ impl DeviceManager {
         }
         let (listed, found) = self.examine(add)?;
         if !add.is_cache {
+            self.set.stores_of_new(&listed, &found.file, &[])?;
             self.set.check_memory(&found.file)?;
             self.set.key_for_format(&mut None, &listed.path)?;
         }
@@ -305,8 +316,12 @@ impl DeviceManager {
             return Ok(reply(&path, true));
         }
         let (listed, Found { file, ends, .. }) = self.examine(add)?;
-        let mut keys = None;
+        let leaving = Vec::from_iter(self.set.changes.leaving.iter().cloned().chain(replaces));
+        let (mut keys, mut stores) = (None, 0);
         if !add.is_cache {
+            let mut others = self.set.changes.devices(&self.set.config);
+            others.retain(|other| !leaving.contains(&other.path));
+            stores = self.set.stores_of_new(&listed, &file, &others)?;
             self.set.check_memory(&file)?;
             self.set.key_for_format(&mut keys, &listed.path)?;
         }
@@ -315,25 +330,22 @@ impl DeviceManager {
             .map_err(|source| BootError::Format { path: listed.path.clone(), source })?;
         ends.into_iter()
             .for_each(|store| self.set.caches.iter_mut().for_each(|cache| cache.free_journal(store)));
+        // Earlier releases refuse the field, and may follow until the upgrade is finished.
+        let listed = Listed { stores: listed.stores.filter(|count| *count > 1), ..listed };
         self.change_list(|changes| changes.added.push(listed.clone()))?;
         let added = if add.is_cache {
             self.set
                 .format_cache(&listed, file, self.set.caches.len() + 1)
                 .map(|cache| self.set.caches.push(cache))
         } else {
-            let leaving = Vec::from_iter(self.set.changes.leaving.iter().cloned().chain(replaces));
-            let shard = self.set.shards_for(&[&listed], &leaving)[0];
-            self.set.capacities.push(Capacity {
-                listed: listed.clone(),
-                shard,
-                id: None,
-                regions: Vec::new(),
-                read_cache: None,
-                released: None,
-            });
-            let plan = self.set.plan_new(self.set.capacities.len() - 1, &file, &mut keys);
-            plan.and_then(|plan| self.start_store(shard, &plan))
-                .inspect_err(|_| self.forget(self.set.capacities.len() - 1, true))
+            let (index, shards) =
+                (self.set.capacities.len(), self.set.shards_for(&[(&listed, stores)], &leaving).remove(0));
+            self.set.capacities.push(Capacity::new(listed.clone(), shards, None));
+            let plans = self.set.plan_new(index, &file, &mut keys);
+            plans.and_then(|plans| self.start_stores(index, &plans)).inspect_err(|_| {
+                self.close_stores(index);
+                self.forget(index, true);
+            })
         };
         if let Err(error) = added {
             self.change_list(|changes| changes.remove(&listed.path))?;
@@ -343,7 +355,7 @@ impl DeviceManager {
         self.record_new();
         self.publish();
         let memory = if add.is_cache { String::new() } else { self.set.needs(0).to_string() };
-        Ok(proto::ChangeDeviceReply { memory, ..reply(&listed.path, false) })
+        Ok(proto::ChangeDeviceReply { memory, stores: stores.into(), ..reply(&listed.path, false) })
     }
 
     /// The next start learns an identity that is not recorded, so an error is only logged.
@@ -354,17 +366,35 @@ impl DeviceManager {
         }
     }
 
-    fn start_store(&mut self, shard: ShardIndex, plan: &stores::StorePlan) -> Result<(), BootError> {
-        let open: OpenStore = match stores::open_store(plan, &self.set.failures, self.set.pool, None)? {
-            Ok(open) => open,
-            Err(broken) => {
-                return refused(plan.capacity.file().path(), Code::StoreCorrupt, broken.message().problem);
-            }
-        };
-        let store = open.for_map(shard, false);
-        self.ask(shard, |answer| Message::AddStore(Box::new(open), answer))?;
-        self.process.stores.push(store);
+    fn start_stores(&mut self, index: usize, plans: &[stores::StorePlan]) -> Result<(), BootError> {
+        let mut started = Vec::new();
+        for (plan, shard) in plans.iter().zip(&self.set.capacities[index].shards) {
+            let open: OpenStore =
+                match stores::open_store(plan, &self.set.failures, self.set.pool, stores::payloads())? {
+                    Ok(open) => open,
+                    Err(broken) => {
+                        return refused(plan.capacity.file().path(), Code::StoreCorrupt, broken.problem);
+                    }
+                };
+            started.push(open.for_map(*shard, false));
+            self.ask(*shard, |answer| Message::AddStore(Box::new(open), answer))?;
+        }
+        self.process.stores.extend(started);
         Ok(())
+    }
+
+    /// The stores of a device that the process has registered.
+    pub(super) fn registered(&self, index: usize) -> impl Iterator<Item = &map::Store> {
+        self.process.stores.iter().filter(move |store| self.set.capacities[index].has(store.id))
+    }
+
+    /// Lets the shards close the stores of a device. Returns whether all have worked until now.
+    fn close_stores(&self, index: usize) -> bool {
+        let Capacity { listed, shards, .. } = &self.set.capacities[index];
+        let close = |shard: &ShardIndex| {
+            self.ask(*shard, |answer| Message::CloseDevice(listed.path.display().to_string(), answer))
+        };
+        BTreeSet::from_iter(shards).into_iter().map(close).sum::<usize>() == shards.len()
     }
 
     pub(super) fn remove(
@@ -384,12 +414,11 @@ impl DeviceManager {
             .iter()
             .position(|capacity| capacity.listed.path == path)
             .expect("it is listed");
-        let is_in_map =
-            self.process.stores.iter().any(|store| Some(store.id) == self.set.capacities[index].id);
+        let is_in_map = self.registered(index).next().is_some();
         if remove.dry_run || is_in_map && self.set.changes.leaving.contains(&path) {
             return Ok(reply);
         }
-        if is_in_map || self.set.capacities[index].released.is_some() {
+        if is_in_map || !self.set.capacities[index].released.is_empty() {
             let store = self.set.capacities[index].id;
             self.change_list(|changes| {
                 changes.leaving.push(path.clone());
@@ -470,23 +499,23 @@ impl DeviceManager {
 
     fn on_drained(&mut self, store: StoreId) -> Result<(), BootError> {
         let is_it = |capacity: &Capacity| {
-            capacity.id == Some(store) && self.set.changes.leaving.contains(&capacity.listed.path)
+            capacity.has(store) && self.set.changes.leaving.contains(&capacity.listed.path)
         };
         self.set.capacities.iter().position(is_it).map_or(Ok(()), |index| self.close(index))
     }
 
-    /// Ends the use of a capacity device, unless its shard still has a replica on it.
+    /// Ends the use of a capacity device, unless a shard still has a replica on it.
     fn close(&mut self, index: usize) -> Result<(), BootError> {
-        let Capacity { listed, shard, id, regions, .. } = &self.set.capacities[index];
-        let (path, id, whole) =
-            (listed.path.clone(), *id, regions.first().map(|region| Region::whole(region.file())));
-        let device = path.display().to_string();
-        let Some(works) = self.ask(*shard, |answer| Message::CloseStore { device, answer }) else {
+        let is_drained =
+            |store: &map::Store| self.ask(store.shard, |answer| Message::IsDrained(store.id, answer));
+        if !self.registered(index).all(is_drained) {
             return Ok(());
-        };
+        }
+        let (works, capacity) = (self.close_stores(index), &self.set.capacities[index]);
+        let (path, whole) = (capacity.listed.path.clone(), capacity.file().map(Region::whole));
         self.change_list(|changes| changes.remove(&path))?;
         self.set.retire(&path);
-        self.process.stores.retain(|store| Some(store.id) != id);
+        self.process.stores.retain(|store| !self.set.capacities[index].has(store.id));
         let erased = match whole {
             _ if works && self.set.is_own_file(&path) => std::fs::remove_file(&path).map_err(Into::into),
             Some(whole) if works => erase(&whole, self.set.pool),
@@ -513,14 +542,16 @@ impl DeviceManager {
     }
 
     fn upgrade(&self, store: StoreId, format: StoreFormat) -> Result<(), BootError> {
-        let Some(capacity) = self.set.capacities.iter().find(|capacity| capacity.id == Some(store)) else {
+        let Some(capacity) = self.set.capacities.iter().find(|capacity| capacity.has(store)) else {
             return Ok(());
         };
-        let changed = change_superblock(&capacity.regions[0], self.set.pool, |superblock| {
+        let region = capacity.regions.iter().find(|(id, _)| *id == store);
+        let Some(((_, region), shard)) = region.zip(capacity.shard_of(store)) else { return Ok(()) };
+        let changed = change_superblock(region, self.set.pool, |superblock| {
             superblock.format = superblock.format.max(format)
         });
         changed.map_err(|source| BootError::Format { path: capacity.listed.path.clone(), source })?;
-        self.send(capacity.shard, Message::Upgraded(store, format));
+        self.send(shard, Message::Upgraded(store, format));
         Ok(())
     }
 }

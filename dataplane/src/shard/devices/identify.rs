@@ -102,10 +102,11 @@ impl DeviceSet {
             {
                 *usage = Use::Format;
             }
-            let (id, is_spared) = entry.holder.as_ref().map_or((None, false), |one| (one.id, one.is_spared));
+            let (id, is_spared, stores) =
+                entry.holder.as_ref().map_or((None, false, 1), |one| (one.id, one.is_spared, one.stores));
             let was_known = entry.holder.is_some() || self.identities.at(&device.path).is_some();
             if was_known && !matches!(usage, Use::Format) {
-                identities.known.push(KnownDevice { id, device: device.clone(), is_spared });
+                identities.known.push(KnownDevice { id, device: device.clone(), is_spared, stores });
             }
         }
         for known in &self.identities.known {
@@ -163,7 +164,7 @@ impl DeviceSet {
             };
             let is_spared = self.identities.at(&listed.path).is_some_and(|known| known.is_spared)
                 || self.identities.spent.contains(&listed.path);
-            entries[index].holder = Some(KnownDevice { id: Some(*id), device, is_spared });
+            entries[index].holder = Some(KnownDevice { id: Some(*id), device, is_spared, stores: 1 });
         }
     }
 

@@ -5,6 +5,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use xsan_common::config::{Device as Listed, Media, Role};
 use xsan_formats::disk::superblock;
@@ -140,10 +141,7 @@ impl DeviceSet {
             let found = if self.look(&saved)?.id() == Some(id) { Ok(saved) } else { self.search(id, &saved) };
             if let Ok(path) = found {
                 let media = if store.media == Media::Hdd.word() { Media::Hdd } else { Media::Ssd };
-                self.changes.bring_back(
-                    &self.config,
-                    Listed { path, media, role: Role::Capacity, write_cache: None, core: None },
-                );
+                self.changes.bring_back(&self.config, Listed::new(path, media));
                 self.changes.save(&self.config.cluster.data_dir)?;
             }
         }
@@ -163,8 +161,10 @@ impl DeviceSet {
         let mut paths = self.host.siblings(last);
         paths.retain(|path| self.look(path).is_ok_and(|seen| seen.id() == Some(id)));
         let has_its_size = |path: &Path| {
-            let file = FileDevice::open_read_only(path, STORE_BYTES_MIN).ok()?;
-            Some(read_superblock(&file, self.pool).ok()?.ok()?.device_bytes == file.size_bytes())
+            let file = Arc::new(FileDevice::open_read_only(path, STORE_BYTES_MIN).ok()?);
+            let (_, last) =
+                self.read_parts(&file, &read_superblock(&*file, self.pool).ok()?.ok()?).ok()?.0.pop()?;
+            Some(read_superblock(&last, self.pool).ok()?.ok()?.device_bytes == last.size_bytes())
         };
         match &paths[..] {
             [only] if !self.host.is_held(only) && has_its_size(only) == Some(true) => Ok(only.clone()),

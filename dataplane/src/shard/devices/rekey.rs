@@ -27,7 +27,10 @@ impl DeviceSet {
     /// The capacities and journals of the open, encrypted stores.
     fn encrypted_regions(&self) -> impl Iterator<Item = (StoreId, &Region, &DeviceKey)> {
         self.capacities.iter().flat_map(|capacity| {
-            capacity.regions.iter().filter_map(|region| Some((capacity.id?, region, region.cipher()?.key())))
+            capacity
+                .regions
+                .iter()
+                .filter_map(|(store, region)| Some((*store, region, region.cipher()?.key())))
         })
     }
 

@@ -43,10 +43,10 @@ impl DeviceManager {
     /// The store that a device has, or would get.
     fn successor(&self, new: &AddDevice) -> Result<proto::Store, BootError> {
         if let Some(path) = self.listed_as(&new.path) {
-            let mut stores = proto::DataProcess::from(&self.process).stores.into_iter();
-            return match stores
-                .find(|store| Path::new(&store.device) == path && !store.failed && !store.leaving)
-            {
+            let mut stores = proto::DataProcess::from(&self.process).stores;
+            stores.retain(|store| Path::new(&store.device) == path);
+            let works = stores.iter().all(|store| !store.failed && !store.leaving);
+            return match stores.pop().filter(|_| works) {
                 Some(store) => Ok(store),
                 None => refused(
                     &path,

@@ -159,30 +159,34 @@ impl Returns {
 
     /// Closes a failed store if one of its disks is disconnected. The kernel can then give that disk its name again.
     fn maybe_release(&mut self, manager: &mut DeviceManager, store: StoreId) {
-        let Some(index) = manager.set.capacities.iter().position(|one| one.id == Some(store)) else { return };
-        let Capacity { listed, shard, regions, .. } = &manager.set.capacities[index];
-        let Some(lost) = regions.iter().position(|region| self.is_disconnected(region.file()) == Some(true))
-        else {
-            return;
-        };
+        let Some(index) = manager.set.capacities.iter().position(|one| one.has(store)) else { return };
+        let capacity @ Capacity { listed, regions, .. } = &manager.set.capacities[index];
+        let own =
+            Vec::from_iter(regions.iter().filter(|(id, _)| *id == store).map(|(_, region)| region.file()));
+        // The disk may be back before all its stores are closed. It opens again only as a whole.
+        let is_half_closed = !capacity.released.is_empty();
+        let is_lost = |file: &&Arc<FileDevice>| is_half_closed || self.is_disconnected(file) == Some(true);
+        let Some(lost) = own.iter().position(is_lost) else { return };
         let problem = match lost {
-            0 => format!("is disconnected or dead, and store {store} is missing"),
-            _ => format!(
-                "has its journal on {}, which is disconnected or dead",
-                regions[lost].file().path().display()
-            ),
+            0 => format!("is disconnected or dead, and store {} is missing", regions[0].0),
+            _ => format!("has its journal on {}, which is disconnected or dead", own[lost].path().display()),
         };
         let missing = Box::new(BrokenStore::without_id(listed, problem.clone()));
-        if !manager.ask(*shard, |answer| Message::ReleaseStore(store, missing, answer)) {
+        let shard = capacity.shard_of(store).expect("the device has the store");
+        if !manager.ask(shard, |answer| Message::ReleaseStore(store, missing, answer)) {
             return;
         }
-        tracing::warn!(device = %listed.path.display(), "the device {problem}");
-        manager.set.unused.push(listed.path.clone());
-        manager.set.capacities[index].regions.clear();
         manager.set.failures.on_released(store);
-        manager.set.capacities[index].released =
-            manager.process.stores.extract_if(.., |own| own.id == store).next();
+        manager.set.capacities[index]
+            .released
+            .extend(manager.process.stores.extract_if(.., |own| own.id == store));
         manager.damaged_stores.retain(|own| own.store != store);
+        if manager.registered(index).next().is_none() {
+            let Capacity { listed, regions, .. } = &mut manager.set.capacities[index];
+            tracing::warn!(device = %listed.path.display(), "the device {problem}");
+            manager.set.unused.push(listed.path.clone());
+            regions.clear();
+        }
         manager.publish();
     }
 
@@ -208,16 +212,16 @@ impl Returns {
     }
 
     fn maybe_restore_store(&mut self, manager: &mut DeviceManager, index: usize, id: StoreId) {
-        let (last, shard) =
-            (manager.set.capacities[index].listed.path.clone(), manager.set.capacities[index].shard);
-        if !self.is_back(manager, &last, id)
-            || !manager.ask(shard, |answer| Message::MayOpenStore(id, answer))
-        {
+        let (last, shards) =
+            (manager.set.capacities[index].listed.path.clone(), manager.set.capacities[index].shards.clone());
+        let may_open =
+            |(store, shard): (_, &_)| manager.ask(*shard, |answer| Message::MayOpenStore(store, answer));
+        if !self.is_back(manager, &last, id) || !id.of_device(shards.len()).zip(&shards).all(may_open) {
             return;
         }
-        let restored = manager.plan_return(index, id).and_then(|plan| {
+        let restored = manager.plan_return(index, id).and_then(|plans| {
             let was_disconnected = manager.set.caches.iter().any(|cache| cache.is_disconnected);
-            if plan.journal.as_ref().is_some_and(|journal| self.is_disconnected(journal.file()).unwrap_or(was_disconnected)) {
+            if plans[0].journal.as_ref().is_some_and(|journal| self.is_disconnected(journal.file()).unwrap_or(was_disconnected)) {
                 return lacks_journal(&last);
             }
             let returns = self.returns.entry(id).or_default();
@@ -227,15 +231,17 @@ impl Returns {
                 );
                 return refused(&last, Code::StoreFailed, content);
             }
-            let payloads = *self.payloads.entry(id).or_insert_with(stores::payloads);
-            manager.restore_store(index, &plan, &last, payloads).inspect(|()| *returns += 1)
+            let payloads = |store| *self.payloads.entry(store).or_insert_with(stores::payloads);
+            manager.restore_stores(index, &plans, &last, payloads).inspect(|()| *returns += 1)
         });
         if let Err(error) = restored {
             self.on_refused(id, &error);
             let Capacity { listed, regions, .. } = &mut manager.set.capacities[index];
             regions.clear();
             let missing = Box::new(BrokenStore::without_id(listed, stores::problem_of(&error)));
-            manager.send(shard, Message::DescribeMissing(last.display().to_string(), missing));
+            for shard in shards {
+                manager.send(shard, Message::DescribeMissing(last.display().to_string(), missing.clone()));
+            }
         }
     }
 
@@ -259,7 +265,7 @@ impl DeviceManager {
         let known =
             |(index, one): (usize, &Capacity)| Some((index, self.set.identities.at(&one.listed.path)?.id?));
         let all = self.set.capacities.iter().enumerate().filter_map(known);
-        all.filter(|(_, id)| self.process.stores.iter().all(|own| own.id != *id)).collect()
+        all.filter(|(index, _)| self.registered(*index).next().is_none()).collect()
     }
 
     /// Returns the entry of a disk that is back. If it has another name now, the lists get that, as at a start.
@@ -304,7 +310,7 @@ impl DeviceManager {
         Ok(())
     }
 
-    fn plan_return(&mut self, index: usize, id: StoreId) -> Result<StorePlan, BootError> {
+    fn plan_return(&mut self, index: usize, id: StoreId) -> Result<Vec<StorePlan>, BootError> {
         // A failed opening at the start has left the device locked.
         self.set.capacities[index].regions.clear();
         self.set.capacities[index].read_cache = None;
@@ -320,42 +326,48 @@ impl DeviceManager {
         plan.map_or_else(|| lacks_journal(&listed.path), Ok)
     }
 
-    /// Opens a store that was missing at `last`, and registers it.
-    fn restore_store(
+    /// Opens the stores of a device that was missing at `last`, and registers them.
+    fn restore_stores(
         &mut self,
         index: usize,
-        plan: &StorePlan,
+        plans: &[StorePlan],
         last: &Path,
-        payloads: Option<&'static BufferPool>,
+        mut payloads: impl FnMut(StoreId) -> Option<&'static BufferPool>,
     ) -> Result<(), BootError> {
-        let (shard, path) = (self.set.capacities[index].shard, plan.capacity.file().path());
-        let open = match stores::open_store(plan, &self.set.failures, self.set.pool, payloads)? {
-            Ok(open) => open,
-            Err(broken) => return refused(path, Code::StoreCorrupt, broken.problem),
-        };
-        let is_trusted = self.set.failures.failed_before().is_ok_and(|stores| !stores.contains(&plan.id));
-        let store = open.for_map(shard, self.set.capacities[index].released.is_some() || !is_trusted);
-        let damage = open
-            .recovered
-            .damaged
-            .then(|| map::DamagedStore { store: plan.id, intact_groups: open.recovered.intact_groups() });
-        self.ask(shard, |answer| Message::RestoreStore(Box::new(open), last.display().to_string(), answer))?;
-        self.set.capacities[index].released = None;
-        self.process.stores.push(store);
-        self.damaged_stores.extend(damage);
+        let (path, mut opened) = (plans[0].capacity.file().path(), Vec::new());
+        for plan in plans {
+            let open = stores::open_store(plan, &self.set.failures, self.set.pool, payloads(plan.id))?;
+            opened.push(open.or_else(|broken| refused(path, Code::StoreCorrupt, broken.problem))?);
+        }
+        let is_trusted = self.set.capacities[index].released.is_empty()
+            && self.set.failed_before().is_ok_and(|stores| !stores.contains(&plans[0].id));
+        for (open, shard) in opened.into_iter().zip(self.set.capacities[index].shards.clone()) {
+            let store = open.for_map(shard, !is_trusted);
+            let damage = map::DamagedStore { store: store.id, intact_groups: open.recovered.intact_groups() };
+            let damage = open.recovered.damaged.then_some(damage);
+            self.ask(shard, |answer| {
+                Message::RestoreStore(Box::new(open), last.display().to_string(), answer)
+            })?;
+            self.set.capacities[index].released.retain(|other| other.id != store.id);
+            self.process.stores.push(store);
+            self.damaged_stores.extend(damage);
+        }
         self.on_restored(path);
         Ok(())
     }
 
-    /// Lists a released store again, for its removal. Only then does the cluster give up its fragments.
+    /// Lists released stores again, for their removal. Only then does the cluster give up their fragments.
     pub(super) fn maybe_list_as_failed(&mut self, index: usize) {
-        let Some(store) = self.set.capacities[index].released.take() else { return };
-        let mut dead =
-            BrokenStore::without_id(&self.set.capacities[index].listed, "is disconnected or dead".to_owned());
-        dead.id = Some(store.id);
-        let device = dead.device.clone();
-        self.send(store.shard, Message::DescribeMissing(device.clone(), Box::new(dead)));
-        self.process.stores.push(map::Store { failed: true, device, ..store });
+        for store in std::mem::take(&mut self.set.capacities[index].released) {
+            let mut dead = BrokenStore::without_id(
+                &self.set.capacities[index].listed,
+                "is disconnected or dead".to_owned(),
+            );
+            dead.id = Some(store.id);
+            let device = dead.device.clone();
+            self.send(store.shard, Message::DescribeMissing(device.clone(), Box::new(dead)));
+            self.process.stores.push(map::Store { failed: true, device, ..store });
+        }
     }
 
     fn on_restored(&mut self, path: &Path) {

@@ -1,4 +1,4 @@
-//! Opens the devices of a node when its data process starts, and plans a store for each capacity device.
+//! Opens the devices of a node when its data process starts, and plans the stores of each capacity device.
 //!
 //! Invariants
 //! - A device is formatted only if `identify` allows it. A missing key never causes a format.
@@ -102,18 +102,21 @@ impl DeviceSet {
                 (found, Role::Capacity) => capacities.push((device, found)),
             }
         }
-        let shards =
-            self.shards_for(&Vec::from_iter(capacities.iter().map(|(listed, _)| listed)), &changes.leaving);
-        for ((listed, found), shard) in capacities.iter().zip(shards) {
+        let (listed, mut counts) = (changes.devices(&self.config), Vec::new());
+        for (device, found) in &capacities {
+            let count = match found {
+                Ok(Found { superblock: Some(known), .. }) => known.store_count(),
+                Ok(Found { file, .. }) if may_create => self.stores_of_new(device, file, &listed)?,
+                _ => identities.at(&device.path).map_or(1, |known| known.stores),
+            };
+            if let Some(wanted) = device.stores.filter(|wanted| *wanted != count) {
+                tracing::warn!(device = %device.path.display(), "the device keeps the {count} store(s) of its format; for {wanted}, remove it and add it again");
+            }
+            counts.push((device, count));
+        }
+        for ((listed, found), shards) in capacities.iter().zip(self.shards_for(&counts, &changes.leaving)) {
             let id = found.as_ref().ok().and_then(|found| found.superblock.as_ref()).map(|known| known.store);
-            self.capacities.push(Capacity {
-                listed: listed.clone(),
-                shard,
-                id,
-                regions: Vec::new(),
-                read_cache: None,
-                released: None,
-            });
+            self.capacities.push(Capacity::new(listed.clone(), shards, id));
         }
         let found = Vec::from_iter(capacities.iter().filter_map(|(_, found)| found.as_ref().ok()));
         let mut keys = None;
@@ -139,25 +142,25 @@ impl DeviceSet {
             let planned = found.and_then(|found| match &found.superblock {
                 Some(superblock) => self.plan_existing(index, &found.file, superblock, &mut keys),
                 None if !may_create => Ok(None),
-                None if lost_cache.is_some() && self.uses_cache(&listed) => Ok(None),
+                None if lost_cache.is_some() && self.uses_cache(&self.capacities[index]) => Ok(None),
                 None => self.plan_new(index, &found.file, &mut keys).map(Some),
             });
             let broken = |problem| BrokenStore::without_id(&listed, problem);
-            let plan = match planned {
-                Ok(Some(plan)) => Ok(plan),
-                Ok(None) => Err(broken(
+            let plans = match planned {
+                Ok(Some(plans)) => plans.into_iter().map(Ok).collect(),
+                Ok(None) => vec![Err(broken(
                     lost_cache
                         .as_ref()
                         .map_or("is empty".to_owned(), |error| format!("cannot be opened: {error}")),
-                )),
+                ))],
                 Err(error) if is_lost(&error) || error.code() == Code::MemoryShort => {
                     let broken = BrokenStore::lost(&listed.path, listed.media, &error);
                     survey.lost_device = survey.lost_device.or(Some(error).filter(ends_process));
-                    Err(broken)
+                    vec![Err(broken)]
                 }
                 Err(error) => return Err(error),
             };
-            survey.plans.push((self.capacities[index].shard, plan));
+            survey.plans.extend(self.capacities[index].shards.iter().copied().zip(plans));
         }
         survey.lost_device = survey.lost_device.or(lost_cache.filter(ends_process));
         Ok(survey)
@@ -209,9 +212,10 @@ impl DeviceSet {
         self.config.storage.devices.is_empty() && self.config.store_files().iter().any(|file| file == path)
     }
 
-    /// Cache devices serve the hard disks of a node, or all its devices if it has none.
-    pub(super) fn uses_cache(&self, device: &Listed) -> bool {
-        device.media == Media::Hdd || self.capacities.iter().all(|other| other.listed.media != Media::Hdd)
+    /// Cache devices serve the hard disks of a node, or all its devices if it has none. They serve no divided device.
+    pub(super) fn uses_cache(&self, device: &Capacity) -> bool {
+        let is_hard_disk = |one: &Capacity| one.listed.media == Media::Hdd;
+        device.shards.len() == 1 && (is_hard_disk(device) || !self.capacities.iter().any(is_hard_disk))
     }
 
     /// Opens and locks a device, and identifies its content.
@@ -358,7 +362,7 @@ impl DeviceSet {
         file: Arc<FileDevice>,
         count: usize,
     ) -> Result<Cache, BootError> {
-        let stores = self.capacities.iter().filter(|capacity| self.uses_cache(&capacity.listed)).count();
+        let stores = self.capacities.iter().filter(|capacity| self.uses_cache(capacity)).count();
         let slots = plan_journal_slots(file.size_bytes(), stores.div_ceil(count));
         tracing::info!(device = %listed.path.display(), journals = slots.1, "formatting a cache device");
         // Slots and read caches have keys of their own, so this one only marks the device.
@@ -374,7 +378,7 @@ impl DeviceSet {
         listed.write_cache.unwrap_or(self.config.storage.write_cache)
     }
 
-    fn parameters(&self) -> FormatParameters {
+    pub(super) fn parameters(&self) -> FormatParameters {
         FormatParameters {
             cluster: self.owner.cluster.clone(),
             node: self.owner.node,
@@ -389,46 +393,58 @@ impl DeviceSet {
         keys.as_ref().map_err(|source| BootError::Key { path: path.to_owned(), source: source.clone() })
     }
 
-    /// Plans the store on a formatted device. `None`: its cache device is missing.
+    /// Plans the stores on a formatted device. `None`: its cache device is missing.
     pub(super) fn plan_existing(
         &mut self,
         index: usize,
         file: &Arc<FileDevice>,
         superblock: &Superblock,
         keys: &mut LazyKeys,
-    ) -> Result<Option<StorePlan>, BootError> {
-        let (store, mut regions) = (superblock.store, vec![Region::whole(file)]);
+    ) -> Result<Option<Vec<StorePlan>>, BootError> {
+        let (mut regions, lost) = self.read_parts(file, superblock)?;
+        // A device that was missing may have other stores than the node remembers.
+        let shards = &mut self.capacities[index].shards;
+        *shards = shards.iter().copied().cycle().take(regions.len()).collect();
         if superblock.cached {
-            let Some(journal) = self.caches.iter().find_map(|cache| cache.journal_of(store)) else {
+            let Some(journal) = self.caches.iter().find_map(|cache| cache.journal_of(superblock.store))
+            else {
                 return Ok(None);
             };
-            regions.push(journal);
+            regions.push((superblock.store, journal));
         }
-        for region in regions.iter_mut().filter(|_| superblock.wrapped_key.is_some()) {
+        for (store, region) in
+            regions.iter_mut().filter(|(store, _)| superblock.wrapped_key.is_some() && !lost.contains(store))
+        {
             let path = region.file().path().to_owned();
             let found = read_superblock(region, self.pool)
                 .map_err(|source| BootError::Format { path: path.clone(), source })?;
             let wrapped = found.ok().and_then(|found| found.wrapped_key).ok_or(KeyError::Wrong);
             let keys = self.keys(keys, &path)?;
             let key = wrapped
-                .and_then(|wrapped| keys.unwrap_key(store, &wrapped))
+                .and_then(|wrapped| keys.unwrap_key(*store, &wrapped))
                 .map_err(|source| BootError::Key { path, source })?;
             *region = region.clone().encrypted(Cipher::new(key), PLAIN_BYTES);
         }
-        Ok(Some(self.plan(index, store, regions, None)))
+        let plans = self.plan(index, regions, None).into_iter();
+        Ok(Some(plans.map(|plan| StorePlan { is_lost: lost.contains(&plan.id), ..plan }).collect()))
     }
 
-    /// Plans a new store. It takes a journal slot if it can, and is encrypted if the node has a key command.
+    /// Plans the stores of a blank device. They are encrypted if the node has a key command.
+    /// A single one takes a journal slot if it can.
     pub(super) fn plan_new(
         &mut self,
         index: usize,
         file: &Arc<FileDevice>,
         keys: &mut LazyKeys,
-    ) -> Result<StorePlan, BootError> {
+    ) -> Result<Vec<StorePlan>, BootError> {
         self.check_memory(file)?;
         let keys = self.key_for_format(keys, file.path())?;
+        if let count @ 2.. = self.capacities[index].shards.len() {
+            let regions = self.format_parts(file, count as u8, keys)?;
+            return Ok(self.plan(index, regions, None));
+        }
         let (mut format, mut regions) = (self.parameters(), vec![Region::whole(file)]);
-        if self.uses_cache(&self.capacities[index].listed) && !self.caches.is_empty() {
+        if self.uses_cache(&self.capacities[index]) && !self.caches.is_empty() {
             let listed = self.is_complete.then(|| self.store_ids());
             regions.extend(caches::take_slot(
                 &mut self.caches,
@@ -448,30 +464,32 @@ impl DeviceSet {
             *wrapped = Some(keys.wrap(format.store, &key));
             *region = region.clone().encrypted(Cipher::new(key), PLAIN_BYTES);
         }
-        Ok(self.plan(index, format.store, regions, Some(format)))
+        let regions = regions.into_iter().map(|region| (format.store, region)).collect();
+        Ok(self.plan(index, regions, Some(format)))
     }
 
     fn plan(
         &mut self,
         index: usize,
-        id: StoreId,
-        regions: Vec<Region>,
+        regions: Vec<(StoreId, Region)>,
         format: Option<FormatParameters>,
-    ) -> StorePlan {
-        (self.capacities[index].id, self.capacities[index].regions) = (Some(id), regions.clone());
-        let listed = &self.capacities[index].listed;
-        StorePlan {
-            id,
-            capacity: regions[0].clone(),
-            journal: regions.get(1).cloned(),
+    ) -> Vec<StorePlan> {
+        (self.capacities[index].id, self.capacities[index].regions) = (Some(regions[0].0), regions);
+        let Capacity { listed, regions, .. } = &self.capacities[index];
+        let plan = |own: &[(StoreId, Region)]| StorePlan {
+            id: own[0].0,
+            capacity: own[0].1.clone(),
+            journal: own.get(1).map(|(_, journal)| journal.clone()),
             media: listed.media,
             write_cache: self.write_cache(listed),
             discards: self.config.storage.discard
                 && listed.media == Media::Ssd
-                && regions[0].file().can_discard(),
+                && own[0].1.file().can_discard(),
             compress_after: self.config.storage.compress_after,
             memory: self.memory.clone(),
-            format,
-        }
+            format: format.clone(),
+            is_lost: false,
+        };
+        regions.chunk_by(|a, b| a.0 == b.0).map(plan).collect()
     }
 }

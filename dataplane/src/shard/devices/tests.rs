@@ -21,6 +21,7 @@ use crate::shard::stores::{self, Opened, may_lack_writes};
 use crate::store::{FormatParameters, OpenError, Store};
 
 mod identities;
+mod parts;
 
 const BYTES: u64 = 256 << 20;
 /// Position of both checkpoint slots (see docs/format/store.md).
@@ -107,6 +108,7 @@ impl Host {
             role,
             write_cache: None,
             core: None,
+            stores: None,
         });
     }
 

@@ -61,7 +61,13 @@ impl Store {
         self.step_unpack();
         while self.destage.pages_in_flight < most {
             let Some(run) = self.destage.runs.pop_front() else { break };
-            if let Err(run) = self.start_copy(run) {
+            if let Err(mut run) = self.start_copy(run) {
+                // The pieces of a long run may need more chunks than the pool keeps for destage.
+                if self.destage.copying.is_empty() && run.pages.len() > 1 {
+                    let pages = run.pages.split_off(run.pages.len() / 2);
+                    let offset = run.offset + (run.pages.len() * PAGE_SIZE) as u64;
+                    self.destage.runs.push_front(Run { block: run.block, offset, pages });
+                }
                 // Client requests hold the buffers and will return them.
                 self.destage.runs.push_front(run);
                 break;

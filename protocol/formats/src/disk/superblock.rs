@@ -7,7 +7,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::{DiskFormatError, StoreFormat, check, check_counters, check_seal, seal};
 use crate::ids::{ClusterId, NodeId, StoreId};
-use crate::limits::NAME_BYTES_MAX;
+use crate::limits::{DEVICE_STORES_MAX, NAME_BYTES_MAX};
 use crate::units::{PAGE_SIZE, UNIT_SIZE};
 
 pub const MAGIC: [u8; 8] = *b"XSANSUPR";
@@ -42,6 +42,29 @@ impl Extent {
     }
 }
 
+/// The place of a store on a device with several. Each part is laid out like a device of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Part {
+    pub index: u8,
+    pub count: u8,
+    /// The size of each part but the last, which reaches to the end of the device.
+    pub bytes: u64,
+}
+
+impl Part {
+    /// The extents of all parts. `None`: the device ends before the last one begins.
+    pub fn extents(self, device_bytes: u64) -> Option<Vec<Extent>> {
+        let last = self.bytes.checked_mul(u64::from(self.count - 1))?;
+        let rest = device_bytes.checked_sub(last).filter(|rest| *rest >= 2 * UNIT_SIZE as u64)?;
+        let offsets = (0..u64::from(self.count)).map(|index| index * self.bytes);
+        Some(
+            offsets
+                .map(|offset| Extent { offset, bytes: if offset == last { rest } else { self.bytes } })
+                .collect(),
+        )
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
     pub role: Role,
@@ -69,6 +92,8 @@ pub struct Superblock {
     pub wrapped_key: Option<[u8; WRAPPED_KEY_BYTES]>,
     /// 0 unless the role is `SharedCache`.
     pub journal_slots: u8,
+    /// It needs the format `Divided`. `None`: the store has the whole device.
+    pub part: Option<Part>,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -103,7 +128,10 @@ struct RawSuperblock {
     name: [u8; NAME_BYTES_MAX],           // 128, name of the cluster
     founding: U64,                        // 256
     wrapped_key: [u8; WRAPPED_KEY_BYTES], // 264
-    padding: [u8; PAGE_SIZE - 376],       // 376
+    part_bytes: U64,                      // 376
+    part_index: u8,                       // 384
+    part_count: u8,                       // 385
+    padding: [u8; PAGE_SIZE - 386],       // 386
 }
 
 const _: () = assert!(size_of::<RawSuperblock>() == Superblock::SIZE);
@@ -158,7 +186,10 @@ impl Superblock {
             name,
             founding: self.cluster.founding.into(),
             wrapped_key: self.wrapped_key.unwrap_or([0; WRAPPED_KEY_BYTES]),
-            padding: [0; PAGE_SIZE - 376],
+            part_bytes: self.part.map_or(0, |part| part.bytes).into(),
+            part_index: self.part.map_or(0, |part| part.index),
+            part_count: self.part.map_or(0, |part| part.count),
+            padding: [0; PAGE_SIZE - 386],
         };
         let mut bytes = raw.as_bytes().to_vec();
         seal(MAGIC, &mut bytes);
@@ -186,6 +217,14 @@ impl Superblock {
         check(raw.encryption == 1 || raw.wrapped_key == [0; WRAPPED_KEY_BYTES], "wrapped_key")?;
         check((raw.journal_slots != 0) == (role == Role::SharedCache), "journal_slots")?;
         check(raw.padding.iter().all(|byte| *byte == 0), "padding")?;
+        let part = Part { index: raw.part_index, count: raw.part_count, bytes: raw.part_bytes.get() };
+        let part = Some(part).filter(|part| *part != Part { index: 0, count: 0, bytes: 0 });
+        let is_valid = |Part { index, count, bytes }| {
+            (format >= StoreFormat::Divided && role == Role::Capacity && raw.cached == 0)
+                && ((2..=DEVICE_STORES_MAX).contains(&count) && index < count)
+                && (bytes.is_multiple_of(UNIT_SIZE as u64) && bytes >= 2 * UNIT_SIZE as u64)
+        };
+        check(part.is_none_or(is_valid), "part")?;
         let length = usize::from(raw.name_length.get());
         check(length <= NAME_BYTES_MAX, "name_length")?;
         let (name, rest) = raw.name.split_at(length);
@@ -209,11 +248,17 @@ impl Superblock {
             format,
             wrapped_key: (raw.encryption == 1).then_some(raw.wrapped_key),
             journal_slots: raw.journal_slots,
+            part,
         };
         check(superblock.regions_are_disjoint(), "extents")?;
         let slot_pages = u64::from(raw.journal_slots.max(1)) * PAGE_SIZE as u64;
         check(superblock.journal.bytes.is_multiple_of(slot_pages), "journal_slots")?;
         Ok(superblock)
+    }
+
+    /// The number of stores on the device.
+    pub fn store_count(&self) -> u8 {
+        self.part.map_or(1, |part| part.count)
     }
 
     /// The parts of a shared cache device that hold one journal each.

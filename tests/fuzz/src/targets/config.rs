@@ -130,7 +130,7 @@ fn check_node(bytes: &[u8]) -> anyhow::Result<Verdict> {
     match &decoded {
         Ok(config) => {
             ensure!(config.validate().is_ok(), "a loaded configuration is not valid");
-            let shards = config.dataplane.core_count().unwrap_or(1);
+            let shards = config.dataplane.shard_count().unwrap_or(1);
             ensure!(
                 (1..=xsan_protocol::limits::SHARDS_MAX).contains(&shards),
                 "{shards} shards are accepted"

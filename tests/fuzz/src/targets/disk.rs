@@ -138,6 +138,7 @@ fn superblock_seeds() -> Vec<Vec<u8>> {
         format: StoreFormat::First,
         wrapped_key: None,
         journal_slots: 0,
+        part: None,
     };
     let encrypted =
         Superblock { format: StoreFormat::Extended, wrapped_key: Some([0x5a; _]), ..plain.clone() };

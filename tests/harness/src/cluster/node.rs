@@ -111,6 +111,22 @@ impl NodeOptions {
         Self { configure, ..Self::one_shard() }
     }
 
+    /// For every node, `SHARDS` shards that share its cores, and one device of `MIB` with a store for each.
+    /// A node with a block device divides that instead.
+    pub fn divided<const SHARDS: usize, const MIB: u64>() -> Self {
+        let configure = |config: &mut Value, data_dir: &Path| {
+            if config["storage"]["devices"][0].is_null() {
+                let path = data_dir.with_extension("disk");
+                File::create(&path).and_then(|file| file.set_len(MIB << 20)).expect("the directory has room");
+                config["storage"]["devices"] = json!([{ "path": path }]);
+            }
+            config["storage"]["devices"][0]["stores"] = SHARDS.into();
+            let cores = config["dataplane"]["cores"].as_str().expect("it is a list").split(',').count();
+            config["dataplane"]["shards_per_core"] = (SHARDS / cores).into();
+        };
+        Self { configure, memory: format!("{}MiB", 32 * SHARDS), ..Self::two_shards() }
+    }
+
     /// Two shards and two stores for every node.
     pub fn two_shards() -> Self {
         let cores =

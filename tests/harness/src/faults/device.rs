@@ -115,6 +115,12 @@ impl LoopDevice {
         Ok(count.context("this kernel counts no flushes")?.parse()?)
     }
 
+    /// Number of reads that the device has got, and has not completed.
+    pub fn reads_in_flight(&self) -> Result<u64> {
+        let counts = fs::read_to_string(self.in_sysfs("inflight"))?;
+        Ok(counts.split_whitespace().next().context("the file is empty")?.parse()?)
+    }
+
     /// Limits the pool of a device over memory to `limit` bytes; `None` makes it full at once.
     pub fn limit_pool(&self, limit: Option<u64>) -> Result<()> {
         let memory = self.memory.as_ref().context("a device over a file has no pool")?;

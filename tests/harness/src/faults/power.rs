@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-use self::disk::Disk;
+pub use self::disk::Disk;
 use crate::cluster::node::{NodeOptions, node_name};
 use crate::cluster::{Cluster, SETTLE_DEADLINE};
 use crate::support::process::Handle;

@@ -5,7 +5,7 @@
 use std::fs::{self, File};
 use std::io::{PipeWriter, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -28,42 +28,48 @@ pub struct Host {
     console: PathBuf,
     /// The length of the console's text that earlier commands have printed.
     seen: usize,
-    _qemu: Running,
+    qemu: Running,
 }
 
 impl Host {
     /// Boots the guest. Its `xsan-cli` asks any node of the cluster.
     pub fn start(cluster: &Cluster) -> Result<Self> {
+        let machine = "-accel tcg -cpu max -m 1024 -device virtio-net-pci,netdev=n,romfile=";
+        let mut host = Self::boot(cluster.directory(), "host", machine, "")?;
+        let nodes = Vec::from_iter(cluster.nodes().iter().map(|node| node.control.to_string())).join(",");
+        host.run(&format!("export XSAN_ADDRESS={nodes}"))?;
+        Ok(host)
+    }
+
+    /// Boots the named image, with further `parameters` for its kernel.
+    ///
+    /// `machine` has QEMU's options, with paths relative to `directory`, and a card for the network `n`.
+    pub fn boot(directory: &Path, image: &str, machine: &str, parameters: &str) -> Result<Self> {
         let image =
             PathBuf::from(std::env::var_os("XSAN_GUEST").context("XSAN_GUEST is not set; use tools/test")?)
-                .join("host");
+                .join(image);
         let forwarded = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut command = Command::new("qemu-system-x86_64");
-        command.args(
-            "-accel tcg -cpu max -m 1024 -display none -monitor none -no-reboot -nodefaults -serial stdio"
-                .split(' '),
-        );
+        command.args("-display none -monitor none -no-reboot -nodefaults -serial stdio".split(' '));
         command.arg("-kernel").arg(image.join("vmlinuz")).arg("-initrd").arg(image.join("initrd"));
-        command.args(["-append", "console=ttyS0 loglevel=1 panic=-1 mitigations=off"]);
+        command.args(["-append", &format!("console=ttyS0 loglevel=1 panic=-1 mitigations=off {parameters}")]);
         command
             .args(["-virtfs", "local,path=/,mount_tag=root,security_model=none,readonly=on,multidevs=remap"]);
+        // Devices without a bus must come before the further buses of a machine.
+        command.current_dir(directory).args(machine.split_whitespace());
         command.args(["-netdev", &format!("user,id=n,ipv6=off,hostfwd=tcp:{forwarded}-:{FORWARDED_PORT}")]);
-        command.args(["-device", "virtio-net-pci,netdev=n,romfile="]);
-        let ((input, keys), console) = (std::io::pipe()?, cluster.directory().join("console"));
+        let ((input, keys), console) = (std::io::pipe()?, directory.join("console"));
         let qemu = Running::start(command.stdin(input).stdout(File::create(&console)?))?;
-        let mut host = Self { forwarded, keys, console, seen: 0, _qemu: qemu };
+        let mut host = Self { forwarded, keys, console, seen: 0, qemu };
         host.read_until("guest is ready\n")?;
-        let nodes = Vec::from_iter(cluster.nodes().iter().map(|node| node.control.to_string())).join(",");
-        host.run(&format!(
-            "export PATH={}:$PATH XSAN_ADDRESS={nodes}",
-            binary_directory().canonicalize()?.display()
-        ))?;
+        host.run(&format!("export PATH={}:$PATH", binary_directory().canonicalize()?.display()))?;
         Ok(host)
     }
 
     /// Returns the new text of the console before `end`.
     fn read_until(&mut self, end: &str) -> Result<String> {
         let text = until(&format!("the guest to print {end:?}"), DEADLINE, || {
+            ensure!(self.qemu.exit_status()?.is_none(), "QEMU has ended");
             let text = String::from_utf8_lossy(&fs::read(&self.console)?)[self.seen..].to_owned();
             Ok(text
                 .find(end)

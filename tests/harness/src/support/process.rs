@@ -154,19 +154,32 @@ pub fn wake_ups(pid: u32) -> Result<u64> {
 
 /// The CPU time of each shard of a data process, in their order.
 pub fn shard_times(pid: u32) -> Result<Vec<Duration>> {
-    let mut times = std::collections::BTreeMap::new();
+    let ns = |schedstat: &str| Ok(schedstat.split(' ').next().context("schedstat is empty")?.parse()?);
+    Ok(sum_by_shard(pid, "schedstat", ns)?.into_iter().map(Duration::from_nanos).collect())
+}
+
+/// The bytes that each shard has read from block devices, or written to them.
+pub fn shard_device_bytes(pid: u32) -> Result<Vec<u64>> {
+    sum_by_shard(pid, "io", |text| {
+        let numbers = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("read_bytes: ").or(line.strip_prefix("write_bytes: ")));
+        Ok(numbers.map(str::parse::<u64>).sum::<Result<_, _>>()?)
+    })
+}
+
+fn sum_by_shard(pid: u32, file: &str, number: impl Fn(&str) -> Result<u64>) -> Result<Vec<u64>> {
+    let mut sums = std::collections::BTreeMap::new();
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let task = task?.path();
         // A thread may end meanwhile, but no shard does.
         let name = fs::read_to_string(task.join("comm")).unwrap_or_default();
         if let Some(index) = name.trim().strip_prefix("shard-").and_then(|index| index.parse::<u16>().ok()) {
-            let schedstat = fs::read_to_string(task.join("schedstat"))?;
-            let ns = schedstat.split(' ').next().context("schedstat is empty")?.parse()?;
             // The threads that a shard starts inherit its name.
-            *times.entry(index).or_default() += Duration::from_nanos(ns);
+            *sums.entry(index).or_default() += number(&fs::read_to_string(task.join(file))?)?;
         }
     }
-    Ok(times.into_values().collect())
+    Ok(sums.into_values().collect())
 }
 
 /// Bytes that a process has written to devices since its start, without those of the file system itself.

@@ -176,8 +176,8 @@ impl Fault {
 }
 
 /// Starts a cluster that supports all faults in [`ALL`].
-pub fn prepare(seed: u64) -> Result<Cluster> {
-    let mut cluster = Cluster::prepare_switched(NODES, NodeOptions::default(), seed)?;
+pub fn prepare(options: NodeOptions, seed: u64) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare_switched(NODES, options, seed)?;
     for node in 0..NODES {
         let device = match node {
             THIN => LoopDevice::over_memory(DEVICE_BYTES, POOL_BYTES)?,

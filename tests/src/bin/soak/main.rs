@@ -72,6 +72,9 @@ struct Arguments {
     /// Inject only this kind of fault (may be given more than once)
     #[arg(long, value_enum, requires = "all")]
     only: Vec<Fault>,
+    /// Give each node eight shards, which share its cores, and a device with eight stores
+    #[arg(long, conflicts_with_all = ["power", "network", "saturate", "files", "sites"])]
+    eight_shards: bool,
     /// Instead of these faults, inject this many real power failures (needs root)
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["minutes", "interval", "all"])]
     power: Option<usize>,
@@ -141,17 +144,23 @@ fn main() -> ExitCode {
             let all = if arguments.all { " --all" } else { "" };
             let only: String =
                 arguments.only.iter().map(|fault| format!(" --only {}", fault.name())).collect();
+            let shards = if arguments.eight_shards { " --eight-shards" } else { "" };
             let (minutes, interval) = (arguments.minutes, arguments.interval);
-            eprintln!("again: tools/soak --minutes {minutes} --interval {interval} --seed {seed}{all}{only}");
+            eprintln!(
+                "again: tools/soak --minutes {minutes} --interval {interval} --seed {seed}{all}{only}{shards}"
+            );
             ExitCode::FAILURE
         }
     }
 }
 
 fn soak(arguments: &Arguments, seed: u64) -> Result<()> {
-    let options = NodeOptions { file_size: "4GiB".to_owned(), ..NodeOptions::default() };
+    let options = match arguments.eight_shards {
+        true => NodeOptions::divided::<8, 4096>(),
+        false => NodeOptions { file_size: "4GiB".to_owned(), ..NodeOptions::default() },
+    };
     let (mut cluster, kinds) = if arguments.all {
-        (faults::prepare(seed)?, if arguments.only.is_empty() { ALL } else { &arguments.only })
+        (faults::prepare(options, seed)?, if arguments.only.is_empty() { ALL } else { &arguments.only })
     } else {
         (Cluster::start_with(NODES, options)?, KILLS)
     };

@@ -50,10 +50,9 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
         (vec!["images/app.snap", "images/app.img"], &"images/app.img".into())
     );
     // Regression: the overlay was called verified, although the data of its backing file was damaged.
-    let is_data = |file: &std::path::PathBuf| {
-        file.to_string_lossy().contains("app.img") && file.extension().is_some_and(|end| end == "000000")
-    };
-    let parts = Vec::from_iter(super::files(&directory).into_iter().filter(is_data));
+    let files =
+        std::fs::read_dir(directory.join("images=2Fapp.img")).unwrap().map(|entry| entry.unwrap().path());
+    let parts = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|end| end == "000000")));
     let flip = || {
         for part in &parts {
             let mut bytes = std::fs::read(part).unwrap();

@@ -139,7 +139,7 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
 
 /// Returns one word for the state of a store, the worst first. `health` reports every state except `ok` and `leaving`.
 pub fn store_state(store: &StoreStatus) -> &'static str {
-    match fill_check(store.used_bytes, store.capacity_bytes) {
+    match fill_check(xsan_protocol::devices::fill_percent(store), 100) {
         _ if store.failed => "failed",
         _ if store.leaving => "leaving",
         Some(Check::StoreFull) => "full",
@@ -155,7 +155,10 @@ fn stores(status: &NodeStatus) -> String {
         |figure: &dyn Fn() -> String| if status.used_bytes.is_some() { figure() } else { "?".into() };
     let rows = status.stores.iter().map(|store| {
         vec![
-            format!("{:016x}", store.id),
+            match store.further_ids.len() {
+                0 => format!("{:016x}", store.id),
+                further => format!("{:016x}+{further}", store.id),
+            },
             store.device.clone(),
             if store.cache_device.is_empty() { "-".into() } else { store.cache_device.clone() },
             store.media.clone(),

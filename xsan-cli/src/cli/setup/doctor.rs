@@ -4,10 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::process::Stdio;
 
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
 use xsan_common::config::size::Amount;
 use xsan_common::config::{Media, NodeConfig};
 use xsan_common::host::findings::{Examination, Finding, Verdict};
@@ -38,7 +35,7 @@ pub async fn examine(plan: &Plan) -> Result<Examination, Failure> {
     let proposed =
         found.cores.as_ref().filter(|_| config.config_file.is_none()).map(|cores| cores.split(',').count());
     let all = || std::thread::available_parallelism().map_or(1, usize::from);
-    let shards = proposed.or(config.dataplane.core_count()).unwrap_or_else(all);
+    let shards = proposed.or(config.dataplane.shard_count()).unwrap_or_else(all);
     found.findings.extend([files(), clock(), free_space(plan)]);
     found.findings.extend(overlap(config));
     if config.cluster.bind_ip.is_loopback() {
@@ -139,23 +136,10 @@ fn programs() -> Result<(), Finding> {
 }
 
 async fn of_data_plane(plan: &Plan) -> Result<Examination, Failure> {
-    let mut command = Command::new(service::program("xsan-data")?);
-    command
-        .arg("--examine")
-        .arg("--data-dir")
-        .arg(&plan.config.cluster.data_dir)
-        .args(plan.is_running.then_some("--running"));
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(Failure::System)?;
-    // If the program ends early, its own message says why.
-    let _ = child.stdin.take().expect("it is a pipe").write_all(plan.config.encode_node().as_bytes()).await;
-    let output = child.wait_with_output().await.map_err(Failure::System)?;
-    let found = serde_json::from_slice(&output.stdout).ok().as_ref().and_then(Examination::from_json);
-    found.ok_or_else(|| service::failure_of("xsan-data", &String::from_utf8_lossy(&output.stderr)))
+    let arguments = ["--examine"].into_iter().chain(plan.is_running.then_some("--running"));
+    let answer = service::ask_data_plane(&plan.config, arguments).await?;
+    let found = serde_json::from_slice(&answer).ok().as_ref().and_then(Examination::from_json);
+    found.ok_or_else(|| service::failure_of("xsan-data", ""))
 }
 
 /// Refuses a disk together with a partition of it. Each looks empty by itself.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use xsan_common::config::{self, DEFAULT_FILE, Device, Media, NodeConfig, Role};
+use xsan_common::config::{self, DEFAULT_FILE, Device, Media, NodeConfig};
 use xsan_common::host::{self, disks};
 use xsan_protocol::error::Code;
 
@@ -32,7 +32,7 @@ impl Plan {
         member: Option<SocketAddr>,
     ) -> Result<Self, Failure> {
         let file = Path::new(DEFAULT_FILE);
-        let read = |cluster| {
+        let read = |file: &Path, cluster| {
             file.exists()
                 .then(|| NodeConfig::read_file_over(file, cluster))
                 .transpose()
@@ -40,19 +40,21 @@ impl Plan {
         };
         let mut unset = NodeConfig::default();
         unset.cluster.bind_ip = Ipv4Addr::UNSPECIFIED.into();
-        let mut config = read(unset.cluster.clone())?.unwrap_or(unset);
+        let mut config = read(file, unset.cluster.clone())?.unwrap_or(unset);
         let data_dir = config.cluster.data_dir.clone();
         let exists = NodeConfig::exists(&data_dir).map_err(|error| unusable(&data_dir, &error))?;
         if exists {
             let node = NodeConfig::load(&data_dir).map_err(Failure::File)?;
             let NodeConfig { numeric_id, founding, founding_of_stores, established, .. } = node;
+            // The node reads the file of its last start again.
+            let own = read(node.config_file.as_deref().unwrap_or(file), node.cluster.clone())?;
             config = NodeConfig {
                 numeric_id,
                 founding,
                 founding_of_stores,
                 established,
                 cluster: node.cluster.clone(),
-                ..read(node.cluster.clone())?.unwrap_or(node)
+                ..own.unwrap_or(node)
             };
         }
         let is_running =
@@ -235,5 +237,5 @@ fn describe(path: &Path) -> Result<Device, Failure> {
         )
     };
     let (path, media) = disks::describe(path).map_err(missing)?;
-    Ok(Device { path, media, role: Role::Capacity, write_cache: None, core: None })
+    Ok(Device::new(path, media))
 }

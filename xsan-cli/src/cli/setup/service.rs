@@ -63,6 +63,24 @@ pub fn failure_of(program: &str, log: &str) -> Failure {
     }
 }
 
+/// Lets xsan-data answer a question about a node with this configuration. Returns its output.
+pub async fn ask_data_plane(
+    config: &NodeConfig,
+    arguments: impl IntoIterator<Item = impl AsRef<std::ffi::OsStr>>,
+) -> Result<Vec<u8>, Failure> {
+    let mut command = Command::new(program("xsan-data")?);
+    command.args(arguments).arg("--data-dir").arg(&config.cluster.data_dir);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(Failure::System)?;
+    // If the program ends early, its own message says why.
+    let _ = child.stdin.take().expect("it is a pipe").write_all(config.encode_node().as_bytes()).await;
+    let output = child.wait_with_output().await.map_err(Failure::System)?;
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(failure_of("xsan-data", &String::from_utf8_lossy(&output.stderr))),
+    }
+}
+
 /// xsan-node as a child. It dies with this process.
 pub struct FirstRun {
     child: Child,

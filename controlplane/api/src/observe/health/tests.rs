@@ -281,6 +281,43 @@ fn replicas_that_are_behind_are_reported() {
 }
 
 #[test]
+fn a_rebuild_that_needs_more_than_a_day_is_reported() {
+    let mut state = state(3, 3);
+    let group = state.groups().next().expect("a group").1.clone();
+    let (mut members, primary) = (group.members.clone(), group.primary);
+    members.iter_mut().find(|member| Some(member.node) != primary).expect("a follower").learner = true;
+    let change = GroupChange { group: group.id, expected: group.epoch, primary, members, settle: false };
+    state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
+    for (left_gib, mib_per_second, is_late) in [(10_000, 100, true), (10_000, 200, false), (100, 1, false)] {
+        let mut answers = answers(3, &[]);
+        let status = &mut answers.get_mut(&NodeId(1)).expect("it answers").status;
+        status.resync_bytes_per_second = mib_per_second << 20;
+        status.data.as_mut().expect("it has data").resync_bytes_left = left_gib << 30;
+        assert_eq!(
+            found(&state, answers).iter().any(|(code, _)| code == "REBUILD_LATE"),
+            is_late,
+            "{left_gib}"
+        );
+    }
+}
+
+#[test]
+fn shards_that_are_not_where_they_should_be_are_reported() {
+    let shard = proto::ShardPlace {
+        runs_on: Some("0".into()),
+        guests: vec!["web".into()],
+        far_memory_percent: Some(50),
+        ..Default::default()
+    };
+    let mut answers = answers(3, &[]);
+    let data =
+        answers.get_mut(&NodeId(2)).and_then(|answer| answer.status.data.as_mut()).expect("it has data");
+    data.cores = Some(proto::CoreReport { shards: vec![shard], ..Default::default() });
+    let wanted = ["SHARD_UNPINNED", "SHARD_CORE_SHARED", "SHARD_FAR"].map(|code| (code, "node n2"));
+    assert_eq!(found(&state(3, 3), answers), pairs(&wanted));
+}
+
+#[test]
 fn overdue_scrubs_and_scrubs_with_findings_are_reported() {
     let mut state = state(3, 3);
     let groups: Vec<_> = state.groups().map(|(_, group)| group.id).collect();

@@ -181,8 +181,7 @@ fn a_removal_moves_the_keepers_or_is_refused() {
         let state = coded(nodes, 4, 2);
         let (survey, node) = (survey(&state, down), &state.map().nodes[&NodeId(6)]);
         let planned = plans::removal(&survey, node, &proto::RemoveNodeRequest::default());
-        let device =
-            devices::removal(&survey, node, &node.data.as_ref().expect("it has started").stores[0], None);
+        let device = devices::removal(&survey, node, "/dev/x", None);
         assert_eq!([planned.plan.misplaced, device.misplaced], [0, 0]);
         assert_eq!(
             [planned.refusal.is_some(), device.refusal.is_some()],
@@ -310,7 +309,7 @@ fn cold_data_fits_on_an_equal_device() {
         }
         assert_eq!(fragment_bytes(&survey), 3 * 83 * GIB);
         let node = &state.map().nodes[&NodeId(3)];
-        devices::removal(&survey, node, &node.data.as_ref().expect("it has started").stores[0], None)
+        devices::removal(&survey, node, "/dev/x", None)
     };
     let cold = plan(84 * GIB);
     assert_eq!((cold.refusal, cold.bytes_to_move), (None, 84 * GIB));

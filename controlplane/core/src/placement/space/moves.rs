@@ -4,7 +4,7 @@
 //! Invariants
 //! - A move for balance leaves its target no fuller than its source, so moves cannot go in circles.
 //! - Exception: a replica returns to its home. It leaves again only when that is too full.
-//! - At most `MOVES_MAX` groups move a replica at the same time.
+//! - At most `moves_max` groups move a replica at the same time, and at most `MOVES_MAX` to one store.
 //! - At most one replica per node moves between two stores of that node, unless its store is leaving.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use xsan_formats::ids::NodeId;
 use xsan_formats::policy::Media;
 
 use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState};
-use crate::placement::balance::MOVES_MAX;
+use crate::placement::balance::{MOVES_MAX, moves_max};
 
 /// How far a store's fill may be from the mean before a replica moves, in percent of the mean.
 #[derive(Clone, Copy)]
@@ -47,12 +47,19 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) 
     let mut slack = if is_balancing { END } else { BEGIN };
     let mut planned = moving;
     let mut nodes = BTreeSet::new();
-    while planned < MOVES_MAX
+    let mut arriving = vec![0; layout.stores.len()];
+    let places =
+        layout.groups.iter().filter(|group| is_moving(layout, group)).flat_map(|group| &group.places);
+    places.filter(|place| place.state == ReplicaState::Learner).for_each(|place| arriving[place.store] += 1);
+    let limit = moves_max(BTreeSet::from_iter(layout.stores.iter().map(|store| store.replica.node)).len());
+    while planned < limit
         && let Some(next) = off_leaving_store(layout)
             .or_else(|| misplaced(layout, &nodes))
             .or_else(|| homeward(layout))
             .or_else(|| if keepers_move { None } else { next_move(layout, slack, &nodes) })
+        && arriving[next.to] < MOVES_MAX
     {
+        arriving[next.to] += 1;
         let from = layout.take(next.group, next.place).store;
         layout.put(next.group, Place { store: next.to, state: ReplicaState::Planned });
         let [from, to] = [from, next.to].map(|store| layout.stores[store].replica.node);

@@ -352,3 +352,19 @@ fn replicas_move_to_the_devices_of_their_policy_once_there_are_enough() {
     fleet.pass(5 * MINUTE);
     assert_eq!((fleet.replicas_on(NodeId(7)), fleet.degraded()), (fleet.groups(), 0));
 }
+
+/// 16 groups moved at once in a whole cluster, however many nodes had joined.
+#[test]
+fn a_large_cluster_moves_more_groups_at_once_but_not_to_one_store() {
+    for (joined, capacity, most) in [(1, 12 * CAPACITY, MOVES_MAX), (6, 2 * CAPACITY, 2 * 18)] {
+        let mut fleet = Fleet::new(FeatureLevel::SPACE, 12, 3);
+        fleet.fill(60);
+        fleet.pass(SOON);
+        (0..joined).for_each(|_| fleet.join(capacity, ""));
+        let learners = (0..120).map(|_| {
+            fleet.pass(Duration::from_millis(500));
+            fleet.learners()
+        });
+        assert_eq!(learners.max(), Some(most));
+    }
+}

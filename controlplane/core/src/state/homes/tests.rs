@@ -262,3 +262,23 @@ fn below_its_level_the_state_ignores_the_new_fields() {
     add_home_volume(&mut with, "a", 3);
     assert!(!with.volumes.is_unopened(volume(&with, "a").id));
 }
+
+#[test]
+fn the_pool_of_a_home_has_groups_for_all_its_stores() {
+    let mut state = cluster(4);
+    let mut process = state.map.nodes[&NodeId(2)].data.clone().expect("it has started");
+    let first = process.stores[0].clone();
+    process
+        .stores
+        .extend(StoreId(1000).of_device(11).map(|id| xsan_formats::map::Store { id, ..first.clone() }));
+    let process = Some((&process).into());
+    state.apply(&Command::DataStarted(crate::state::command::DataStarted {
+        node: 2,
+        process,
+        ..Default::default()
+    }));
+    open(&mut state, "a", 2);
+    assert_eq!(pool(&state, "a").group_count, 128);
+    assert_eq!(BTreeSet::from_iter(groups(&state, "a").map(|group| group.members[0].store)).len(), 12);
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&state));
+}

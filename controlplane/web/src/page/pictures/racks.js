@@ -20,7 +20,7 @@ export const FULL = 0.95;
 export function storeState(store) {
   if (store.failed) return 'failed';
   if (store.used_bytes == null) return 'unknown';
-  if (store.used_bytes > FULL * store.capacity_bytes) return 'full';
+  if (store.used_bytes > FULL * store.capacity_bytes || (store.fullest_percent ?? 0) > 100 * FULL) return 'full';
   if (store.isFailing && !store.leaving) return 'failing';
   return store.leaving ? 'leaving' : store.checksum_errors ? 'errors' : 'ok';
 }

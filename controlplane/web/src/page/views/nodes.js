@@ -7,7 +7,7 @@ import { may, session } from '../api.js';
 import { bytes, list, percent, rate, shell, time } from '../format.js';
 import { pages, search, selected, table } from '../lists.js';
 import { hostState, racks, storeState } from '../pictures/racks.js';
-import { badge, byId, columns, copyable, facts, heading, link, meter, note, section, title } from '../widgets.js';
+import { badge, byId, columns, copyable, facts, h, heading, link, meter, note, section, title } from '../widgets.js';
 import { disks } from './disks.js';
 
 const MARKS = /** @type {const} */ (['leader', 'voter', 'maintenance', 'leaving', 'fenced', 'isolated']);
@@ -118,8 +118,31 @@ export function nodes() {
   };
 }
 
-/** @type {(host: Host, load?: HostLoad) => HTMLElement} */
-function details(host, load) {
+/** @type {(numaNodes: NumaNode[], load?: HostLoad) => Content} */
+function coreTables(numaNodes, load) {
+  const measured = load?.shards ?? [];
+  // Nodes of earlier releases report only their load.
+  const groups = numaNodes.length ? numaNodes : [{ title: 'Cores', shards: [] }];
+  return groups.map((group) => {
+    const notesOf = new Map(group.shards.map(({ shard, notes }) => [shard, notes.join('; ')]));
+    const shards = measured.filter(({ shard }) => !numaNodes.length || notesOf.has(shard));
+    return [
+      h('h3', {}, group.title),
+      group.shards.length || !numaNodes.length
+        ? table(group.title, shards, [
+            ['Shard', (shard) => `shard ${shard.shard}`],
+            ['Core', (shard) => shard.core],
+            ['Busy', (shard) => [percent(shard.busy_share), meter(shard.busy_share, 'Busy')]],
+            ['Waits for the core', (shard) => percent(shard.wait_share), 'number'],
+            ['Serves', (shard) => notesOf.get(shard.shard)],
+          ])
+        : note('It has no shard.'),
+    ];
+  });
+}
+
+/** @type {(host: Host, numaNodes: NumaNode[], load?: HostLoad) => HTMLElement} */
+function details(host, numaNodes, load) {
   /** @param {Traffic} traffic */
   const flow = (traffic) => `${rate(traffic.per_second)}/s, ${bytes(traffic.bytes_per_second)}/s`;
   const roles = {
@@ -142,20 +165,20 @@ function details(host, load) {
         ['Release', host.release || '?'],
         load && ['Its clients', `read ${flow(load.reads)}; write ${flow(load.writes)}`],
       ]),
-      table('Cores', load?.shards ?? [], [
-        ['Shard', (shard) => `shard ${shard.shard}`],
-        ['Core', (shard) => shard.core],
-        ['Busy', (shard) => [percent(shard.busy_share), meter(shard.busy_share, 'Busy')]],
-        ['Waits for the core', (shard) => percent(shard.wait_share), 'number'],
-      ]),
+      h('div', {}, coreTables(numaNodes, load)),
     ),
   );
 }
 
 /** @type {(name: string) => View} */
 export const node = (name) => ({
-  sources: { devices: { name }, load: {}, ...(may('add_device') && name === session.node && { unused_disks: {} }) },
-  render({ status, devices, load, unused_disks }) {
+  sources: {
+    devices: { name },
+    cores: { name },
+    load: {},
+    ...(may('add_device') && name === session.node && { unused_disks: {} }),
+  },
+  render({ status, devices, cores, load, unused_disks }) {
     const host = status?.nodes.find((host) => host.name === name);
     if (!host) return status && note(`The cluster has no node ${name}.`);
     return [
@@ -163,6 +186,7 @@ export const node = (name) => ({
       disks(host, devices, unused_disks),
       details(
         host,
+        cores ?? [],
         load?.load.nodes.find((row) => row.node === name),
       ),
     ];

@@ -135,8 +135,8 @@ fn named_cores_may_be_isolated_but_not_outside_the_cpuset() {
 #[test]
 fn the_proposal_leaves_most_cores_to_guests_and_serves_each_socket() {
     let host = server(2, 1, 8, 2);
-    assert_eq!(numbers(&host, Wish::Modest, &on(&[0, 0, 0, 0, 1, 1, 1, 1]), &[]), [6, 7, 14, 15]);
-    assert_eq!(numbers(&server(1, 1, 2, 1), Wish::Modest, &[], &[]), [1]);
+    assert_eq!(numbers(&host, Wish::Modest(&[]), &on(&[0, 0, 0, 0, 1, 1, 1, 1]), &[]), [6, 7, 14, 15]);
+    assert_eq!(numbers(&server(1, 1, 2, 1), Wish::Modest(&[]), &[], &[]), [1]);
 }
 
 #[test]
@@ -168,4 +168,35 @@ fn workers_stay_with_the_shards_unless_these_poll() {
     assert_eq!([0, 2].map(|shard| host.workers(&shards, shard, false)), [vec![2, 3], vec![7]]);
     assert_eq!([0, 2].map(|shard| host.workers(&shards, shard, true)), [[0, 1], [0, 1]]);
     assert_eq!(host.workers(&host.threads, 0, true), [0, 1, 2, 3]);
+}
+
+/// A host with 192 cores and one disk got two shards, and the disk was served by one of them.
+#[test]
+fn fast_drives_share_a_quarter_of_the_cores() {
+    let nvme = Drive { is_fast: true, size_bytes: 4 << 40, ..Drive::default() };
+    let stores = |cores, drives: &[Drive]| divide(drives, server(1, 1, cores, 2).budget(Wish::Auto));
+    assert_eq!([1, 2, 8, 16, 192].map(|cores| stores(cores, &[nvme])[0]), [1, 2, 2, 4, 8]);
+    assert_eq!([2, 4, 5, 24].map(|count| stores(192, &vec![nvme; count])[0]), [8, 4, 3, 1]);
+    let others = [
+        Drive { is_fast: false, ..nvme },
+        Drive { size_bytes: 200 << 30, ..nvme },
+        Drive { stores: Some(1), ..nvme },
+    ];
+    assert_eq!(stores(192, &[&[nvme], &others[..]].concat()), [5, 1, 3, 1]);
+}
+
+#[test]
+fn present_cores_are_changed_only_for_better_ones() {
+    let mut host = server(2, 1, 4, 2);
+    host.threads.iter_mut().for_each(|thread| thread.is_inherited = ![0, 1].contains(&thread.number));
+    let tuned = |present, pins: &[Pin]| numbers(&host, Wish::Modest(present), &on(&[0, 0]), pins);
+    assert_eq!(tuned(&[0, 1], &[]), [0, 1], "isolated ones stay too");
+    assert_eq!([tuned(&[1], &[]), tuned(&[1, 9], &[]), tuned(&[1, 5], &[])], [[1, 3]; 3]);
+    let pins = [Pin { pid: 1, threads: vec![0] }];
+    assert_eq!(tuned(&[0, 1], &pins), [1, 3]);
+    let chosen = host.choose(Wish::Named(&[1, 3]), &[], &[]).unwrap();
+    let flaws = [0, 9, 5, 99].map(|number| host.flaw(number, &chosen, &pins));
+    assert!(
+        flaws.iter().zip(["guest", "second", "farther", "offline"]).all(|(flaw, word)| flaw.contains(word))
+    );
 }

@@ -21,6 +21,7 @@ fn example(name: &str) -> Superblock {
         format: StoreFormat::First,
         wrapped_key: None,
         journal_slots: 0,
+        part: None,
     }
 }
 
@@ -52,9 +53,9 @@ fn every_flipped_bit_is_refused() {
 #[test]
 fn a_newer_format_is_not_reported_as_damage() {
     let mut bytes = example("one").encode();
-    bytes[12] = 5;
+    bytes[12] = 6;
     seal(MAGIC, &mut bytes);
-    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 5 }));
+    assert_eq!(Superblock::decode(&bytes), Err(DiskFormatError::Version { found: 6 }));
 }
 
 #[test]
@@ -81,4 +82,19 @@ fn overlapping_regions_are_refused() {
     }
     let without = Superblock { journal: Extent::default(), ..example("one") };
     assert_eq!(Superblock::decode(&without.encode()), Ok(without));
+}
+
+#[test]
+fn a_part_needs_its_format_and_a_place_on_the_device() {
+    let part = Part { index: 2, count: 3, bytes: 1 << 30 };
+    let of =
+        |part| Superblock { format: StoreFormat::Divided, part: Some(part), cached: false, ..example("one") };
+    assert_eq!(Superblock::decode(&of(part).encode()), Ok(of(part)));
+    let earlier = Superblock { format: StoreFormat::PartialUnits, ..of(part) };
+    let wrong = [Part { index: 3, ..part }, Part { index: 0, count: 1, ..part }, Part { bytes: 0, ..part }];
+    for wrong in wrong.map(of).into_iter().chain([earlier]) {
+        assert_eq!(Superblock::decode(&wrong.encode()), Err(DiskFormatError::Field { field: "part" }));
+    }
+    assert_eq!(part.extents(4 << 30).unwrap()[2], Extent { offset: 2 << 30, bytes: 2 << 30 });
+    assert_eq!(part.extents(2 << 30), None);
 }

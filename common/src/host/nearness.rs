@@ -1,4 +1,4 @@
-//! Finds the NUMA nodes of a node's devices and of its network card, in sysfs.
+//! Finds the hardware below a node's devices and its address, and its NUMA nodes, in sysfs.
 //!
 //! Invariant: a device whose parts lie on several NUMA nodes, or on an unknown one, has none.
 
@@ -7,36 +7,77 @@ use std::net::IpAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use xsan_common::host;
+/// The directory in sysfs of a block device, or of the disk below a file.
+fn directory_of(path: &Path) -> Option<PathBuf> {
+    let file = fs::metadata(path).ok()?;
+    Some(super::disk_directory(if file.file_type().is_block_device() { file.rdev() } else { file.dev() }))
+}
+
+/// The directory in sysfs of a block device, or of the disk of a partition. A file has none.
+fn block_device(path: &Path) -> Option<PathBuf> {
+    fs::metadata(path).ok().filter(|file| file.file_type().is_block_device())?;
+    fs::canonicalize(directory_of(path)?).ok()
+}
+
+/// The directories in sysfs that have the queues of a block device: its own, or the paths of a multipath NVMe.
+pub fn queues(path: &Path) -> Vec<PathBuf> {
+    let Some(directory) = block_device(path) else { return Vec::new() };
+    let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    // The paths of nvme0n2 are nvme0c1n2 and the like.
+    let paths = name.rsplit_once('n').into_iter().flat_map(|(subsystem, namespace)| {
+        let entries = hardware(&directory).into_iter().flat_map(fs::read_dir).flatten().flatten();
+        let (start, end) = (format!("{subsystem}c"), format!("n{namespace}"));
+        entries.filter(move |entry| {
+            entry.file_name().to_str().is_some_and(|one| one.starts_with(&start) && one.ends_with(&end))
+        })
+    });
+    let paths = Vec::from_iter(paths.map(|entry| entry.path()));
+    if paths.is_empty() { vec![directory] } else { paths }
+}
+
+/// The directory in sysfs of the interface with this address.
+pub fn interface(address: IpAddr) -> Option<PathBuf> {
+    let (name, _) = super::addresses().ok()?.into_iter().find(|(_, own)| *own == address)?;
+    Some(Path::new("/sys/class/net").join(name))
+}
 
 /// Of a block device, or of the disk below a file.
 pub fn of_device(path: &Path) -> Option<usize> {
-    let file = fs::metadata(path).ok()?;
-    numa_node(&host::disk_directory(if file.file_type().is_block_device() {
-        file.rdev()
-    } else {
-        file.dev()
-    }))
+    numa_node(&directory_of(path)?)
 }
 
 pub fn of_card(address: IpAddr) -> Option<usize> {
-    let (name, _) = host::addresses().ok()?.into_iter().find(|(_, own)| *own == address)?;
-    numa_node(&Path::new("/sys/class/net").join(name))
+    numa_node(&interface(address)?)
 }
 
-/// The NUMA node of a device in sysfs. The nearest bus device above it reports that.
-fn numa_node(directory: &Path) -> Option<usize> {
-    let mut directory = fs::canonicalize(directory).ok()?;
+/// Whether this is a block device that consists only of NVMe.
+pub fn is_nvme(path: &Path) -> bool {
+    let disks = block_device(path).map(|directory| hardware(&directory)).unwrap_or_default();
+    let is_nvme =
+        |disk: &PathBuf| disk.file_name().is_some_and(|name| name.to_string_lossy().starts_with("nvme"));
+    !disks.is_empty() && disks.iter().all(is_nvme)
+}
+
+/// The directories of the devices that a device in sysfs finally consists of.
+pub fn hardware(directory: &Path) -> Vec<PathBuf> {
+    let Ok(mut directory) = fs::canonicalize(directory) else { return Vec::new() };
     if directory.join("partition").exists() {
         directory.pop();
     }
-    if let Some(text) =
-        directory.ancestors().find_map(|above| fs::read_to_string(above.join("numa_node")).ok())
-    {
-        // The kernel writes -1 if it does not know the node.
-        return text.trim().parse().ok();
-    }
-    let mut nodes = parts(&directory).into_iter().map(|part| numa_node(&part));
+    let parts = parts(&directory);
+    if parts.is_empty() { vec![directory] } else { parts.iter().flat_map(|part| hardware(part)).collect() }
+}
+
+fn numa_node(directory: &Path) -> Option<usize> {
+    // The nearest bus device above a device reports its node. The kernel writes -1 if it does not know that.
+    let of_bus = |part: PathBuf| {
+        part.ancestors()
+            .find_map(|above| fs::read_to_string(above.join("numa_node")).ok())?
+            .trim()
+            .parse()
+            .ok()
+    };
+    let mut nodes = hardware(directory).into_iter().map(of_bus);
     let first = nodes.next()?;
     first.filter(|_| nodes.all(|other| other == first))
 }
