@@ -227,7 +227,15 @@ fn a_peer_gets_nothing_but_its_mirrors() {
     assert_eq!(state(cluster), before);
 
     ask(cluster, "peer revoke site-b");
-    assert_all_refused("a revoked peer", call_all(cluster, &peer.dialer, &["absent"]));
+    // When the new roster reaches the node, it closes the peer's connections, which may cut a call.
+    let is_cut = |one: &Outcome| one.2.as_ref().is_err_and(|status| status.message() == "transport error");
+    until("a round of calls of which none is cut", SETTLE_DEADLINE, || {
+        let (cut, ended): (Vec<_>, _) =
+            call_all(cluster, &peer.dialer, &["absent"]).into_iter().partition(is_cut);
+        assert_all_refused("a revoked peer", ended);
+        Ok(if cut.is_empty() { Look::Done(()) } else { Look::NotYet(format!("{cut:?}")) })
+    })
+    .unwrap();
     let token = other.cli_json(&["peer", "token", "site-a"]).unwrap();
     ask(cluster, &format!("peer add site-b {} --replace", token["token"].as_str().unwrap()));
     sites.sync(0, "shared").unwrap();
