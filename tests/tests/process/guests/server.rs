@@ -48,7 +48,7 @@ fn boot(directory: &Path, image: &str) -> Result<Host> {
     Ok(host)
 }
 
-/// Does what the unit does.
+/// Reapplies the tuning and starts the node, like the systemd unit.
 fn start_node(host: &mut Host) -> Result<()> {
     host.run("xsan-cli tune --reapply && { xsan-node --data-dir /var/lib/xsan >/run/ready 2>>/run/log & node=$!; }")?;
     host.wait("test -s /run/ready")
