@@ -214,6 +214,9 @@ impl ControlClient {
             calls::ClusterStatus::PATH,
             calls::PlanStop::PATH,
             calls::CreateVolume::PATH,
+            calls::CreateSnapshots::PATH,
+            calls::CloneSnapshot::PATH,
+            calls::RollBackVolume::PATH,
             calls::CheckNetwork::PATH,
             calls::ChangeMirror::PATH,
         ]
@@ -400,7 +403,8 @@ impl ControlClient {
 
     /// Checks that a node answers. The kernel accepts connections for a process that hangs.
     async fn probe(&self, address: &Address, channel: Channel, wait: Duration) -> Result<(), AttemptError> {
-        let request = AnyRequest::of::<calls::GetMap>(&proto::GetMapRequest { only_nodes: true });
+        let request =
+            AnyRequest::of::<calls::GetMap>(&proto::GetMapRequest { only_nodes: true, is_current: false });
         let failure = match timeout(wait, request.send(channel)).await {
             Ok(Err(status)) if is_transport(&status) => AttemptError::NoConnection(root_cause(&status)),
             Ok(_) => return Ok(()),

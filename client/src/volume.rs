@@ -184,9 +184,8 @@ impl OpenVolume {
         let mut booted = None;
         if let Some(oldest) = written.iter().find(|written| !Arc::ptr_eq(written, &nodes)) {
             let volume = self.shared.name.clone();
-            let map = self.shared.control.get_map_of_nodes().await;
-            booted =
-                booted_node(oldest, &map.map_err(|source| VolumeError::Cluster { volume, source })?.nodes);
+            let answer = self.shared.control.booted_since(oldest).await;
+            booted = answer.map_err(|source| VolumeError::Cluster { volume, source })?;
         }
         self.unflushed().connections.retain(|written| written.count > count);
         booted.map_or(Ok(()), |node| Err(VolumeError::Unflushed { volume: self.shared.name.clone(), node }))

@@ -227,6 +227,25 @@ async fn a_single_node_keeps_its_state_and_refuses_invalid_joins() {
     assert!(matches!(error, NodeError::Address { .. }));
 }
 
+/// A client asked a node that had just booted whether any host had booted. Its old map hid a loss of writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_a_leader_has_no_current_map() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut all = Vec::new();
+    for Member { settings, node, .. } in three(directory.path(), 90).await {
+        node.stop().await;
+        all.push(settings);
+    }
+    let _first = start(&all[0]).await;
+    let (mut api, request) =
+        (client(&all[0]).await, |is_current| proto::GetMapRequest { only_nodes: true, is_current });
+    api.get_map(request(false)).await.expect("the map from before the stop");
+    let refused = api.get_map(request(true)).await.expect_err("no leader");
+    assert_eq!(number(&refused), Some(Code::NoQuorum));
+    let _second = start(&all[1]).await;
+    wait_for("a current map", async || api.get_map(request(true)).await.is_ok()).await;
+}
+
 /// Regression: the founder restarted without its log.
 /// It founded a second cluster of the same name, with itself as the only voter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

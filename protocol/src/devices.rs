@@ -34,6 +34,7 @@ fn add(device: &mut StoreStatus, store: &StoreStatus) {
     device.repaired_pages += store.repaired_pages;
     device.saved_bytes += store.saved_bytes;
     device.write_us_p99 = device.write_us_p99.max(store.write_us_p99);
+    device.underuse.extend_from_slice(&store.underuse);
     device.failed |= store.failed;
     device.leaving |= store.leaving;
     device.encrypted |= store.encrypted;

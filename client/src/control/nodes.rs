@@ -14,7 +14,14 @@ impl ControlClient {
 
     /// Returns a map that may have nothing but the nodes. Its size does not depend on the number of volumes.
     pub async fn get_map_of_nodes(&self) -> Result<proto::ClusterMap, ClientError> {
-        self.map(proto::GetMapRequest { only_nodes: true }).await
+        self.map(proto::GetMapRequest { only_nodes: true, is_current: false }).await
+    }
+
+    /// Returns a node whose host may have booted since the nodes were as `before`. It needs a leader.
+    pub async fn booted_since(&self, before: &[proto::Node]) -> Result<Option<String>, ClientError> {
+        // A node that has just booted itself still has the map from before the power failure.
+        let now = self.map(proto::GetMapRequest { only_nodes: true, is_current: true }).await?;
+        Ok(crate::booted_node(before, &now.nodes))
     }
 
     async fn map(&self, request: proto::GetMapRequest) -> Result<proto::ClusterMap, ClientError> {

@@ -77,7 +77,9 @@ impl Reason {
             }
             Self::Core => "stop other programs on the host, or give the node more cores with dataplane.cores",
             Self::Rebuild => "wait; xsan-cli cluster status shows the progress",
-            Self::Network => "check the links and the switch of the host",
+            Self::Network => {
+                "many large requests at once wait for each other; otherwise check the links and the switch of the host"
+            }
             Self::Cold => "keep data hot for longer with xsan-cli policy set --cold-after",
             Self::Decoding => "start the nodes that are down; xsan-cli health also names slow ones",
         }

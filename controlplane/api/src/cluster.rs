@@ -17,7 +17,7 @@ use crate::observe::{fan_out, history, logs, status};
 
 handlers! {
     ClusterStatus => |node, _, by| Ok(for_caller(node, by, status::of_cluster(node).await));
-    GetMap => |node, r, by| Ok(for_caller(node, by, map(&node.handle.state(), r)));
+    GetMap => |node, r, by| Ok(for_caller(node, by, get_map(node, r).await?));
     PerfStats => |node, r, by| perf_stats(node, &by.caller, r).await;
     GetHistory => |node, _| Ok(history::of_cluster(node).await);
     ReadLogs => |node, r| read_logs(node, r).await;
@@ -25,6 +25,11 @@ handlers! {
     Health => |node, _| Ok(proto::HealthReply { findings: status::findings(node).await });
     ListEvents => |node, _| Ok(fan_out::events(node).await);
     ListAudit => |node, r| Ok(fan_out::audit(node, r).await);
+}
+
+async fn get_map(context: &Context, request: proto::GetMapRequest) -> Result<proto::ClusterMap, ApiError> {
+    let state = if request.is_current { context.current().await? } else { context.handle.state() };
+    Ok(map(&state, request))
 }
 
 pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::ClusterMap {

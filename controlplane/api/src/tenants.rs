@@ -234,6 +234,7 @@ replies! {
             (node.caches, node.disks, node.cores) = Default::default();
             for store in &mut node.stores {
                 (store.device, store.cache_device, store.read_cache_device, store.problem) = Default::default();
+                store.underuse.clear();
             }
         }
     };

@@ -137,7 +137,7 @@ pub struct Named {
 
 pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let status = call!(caller, GetVolume, proto::GetVolumeRequest { name: name.clone() });
-    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, is_current: false });
     let snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest { volume: name.clone() });
     let (before, after, seconds) = measure(&caller).await?;
     let mut uses = stats::measure(&before, &after, seconds);
@@ -153,7 +153,7 @@ pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answ
 /// A volume, and the snapshots of all volumes that share its data. Unlike `volume`, it waits for no measurement.
 pub async fn family(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let status = call!(caller, GetVolume, proto::GetVolumeRequest { name });
-    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, is_current: false });
     let mut snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest::default()).snapshots;
     let lineage = status.volume.as_ref().map(|volume| volume.lineage);
     snapshots.retain(|one| one.snapshot.as_ref().map(|snapshot| snapshot.lineage) == lineage);

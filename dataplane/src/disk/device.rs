@@ -15,7 +15,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -106,7 +106,9 @@ pub struct FileDevice {
     write_cache: OnceLock<WriteCache>,
     /// Held while the cache is declared, which the stores of a divided device do on different threads.
     declaring: Mutex<()>,
-    has_failed: AtomicBool,
+    failure_count: AtomicU64,
+    /// That of the last failure.
+    errno: AtomicI32,
 }
 
 impl FileDevice {
@@ -165,17 +167,31 @@ impl FileDevice {
             .then(|| WriteCache::of_block_device(&file))
             .filter(|cache| *cache != WriteCache::Volatile);
         let write_cache = reported.map_or_else(OnceLock::new, OnceLock::from);
-        let (declaring, has_failed) = Default::default();
-        Ok(Self { file, path, size_bytes, created, is_file, write_cache, declaring, has_failed })
+        let (declaring, failure_count, errno) = Default::default();
+        Ok(Self { file, path, size_bytes, created, is_file, write_cache, declaring, failure_count, errno })
     }
 
     /// A write or a flush has failed, or the device is disconnected.
-    pub fn on_failure(&self) {
-        self.has_failed.store(true, Ordering::SeqCst);
+    pub fn on_failure(&self, errno: i32) {
+        self.errno.store(errno, Ordering::SeqCst);
+        self.failure_count.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub fn has_failed(&self) -> bool {
-        self.has_failed.load(Ordering::SeqCst)
+    fn on_error(&self, error: &io::Error) {
+        self.on_failure(error.raw_os_error().unwrap_or(libc::EIO));
+    }
+
+    pub fn failure_count(&self) -> u64 {
+        self.failure_count.load(Ordering::SeqCst)
+    }
+
+    /// Describes the last failure. The text continues a sentence that begins with the path.
+    pub fn last_failure(&self) -> String {
+        match self.errno.load(Ordering::SeqCst) {
+            libc::EPERM | libc::EROFS => "has refused a write, because it is read-only".to_owned(),
+            libc::ENODEV => "has failed: none of its superblocks could be read".to_owned(),
+            errno => format!("has failed a write or a flush: {}", io::Error::from_raw_os_error(errno)),
+        }
     }
 
     pub fn write_cache(&self) -> &WriteCache {
@@ -291,7 +307,7 @@ impl Device for FileDevice {
     fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
         self.check_range(offset, buffer.len());
         if is_aligned(buffer) {
-            return self.file.write_all_at(buffer, offset).inspect_err(|_| self.on_failure());
+            return self.file.write_all_at(buffer, offset).inspect_err(|error| self.on_error(error));
         }
         let mut bounce = Bounce::new(buffer.len());
         for (index, part) in buffer.chunks(BOUNCE_BYTES).enumerate() {
@@ -303,7 +319,7 @@ impl Device for FileDevice {
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.file.sync_data().inspect_err(|_| self.on_failure())
+        self.file.sync_data().inspect_err(|error| self.on_error(error))
     }
 }
 

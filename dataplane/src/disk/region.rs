@@ -22,6 +22,8 @@ pub struct Region {
     cipher: Option<(Arc<Cipher>, u64)>,
     /// It is the capacity of a store on a divided device.
     is_part: bool,
+    /// The failures of the device before this region was made. `None`: it holds only copies.
+    failures_before: Option<u64>,
 }
 
 impl Region {
@@ -33,7 +35,18 @@ impl Region {
     /// Panics if the device ends before the region.
     pub fn new(file: &Arc<FileDevice>, extent: Extent) -> Self {
         assert!(extent.end() <= file.size_bytes());
-        Self { file: file.clone(), extent, cipher: None, is_part: false }
+        Self {
+            file: file.clone(),
+            extent,
+            cipher: None,
+            is_part: false,
+            failures_before: Some(file.failure_count()),
+        }
+    }
+
+    /// Like `new`, for a read cache.
+    pub fn of_copies(file: &Arc<FileDevice>, extent: Extent) -> Self {
+        Self { failures_before: None, ..Self::new(file, extent) }
     }
 
     /// Like `new`, for a store of a divided device.
@@ -45,9 +58,16 @@ impl Region {
         self.is_part
     }
 
-    /// Whether the store must fail, because one on its device has. They share a cache, which may have lost writes of all.
-    pub fn has_failed_sibling(&self) -> bool {
-        self.is_part && self.file.has_failed()
+    /// Whether its store must fail, because the device has failed in any region. Its cache may have lost writes of all.
+    pub fn has_failed(&self) -> bool {
+        self.failures_before.is_some_and(|before| before != self.file.failure_count())
+    }
+
+    /// A write or a flush has failed. That of a copy proves nothing about the journals beside it.
+    pub fn on_failure(&self, errno: i32) {
+        if self.failures_before.is_some() {
+            self.file.on_failure(errno);
+        }
     }
 
     /// Encrypts all but the first `plain_bytes`.

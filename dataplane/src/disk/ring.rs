@@ -248,9 +248,9 @@ impl DiskRing {
         (self.slots[slot].is_retired, self.has_retired) = (true, true);
     }
 
-    /// See [`Region::has_failed_sibling`].
-    pub fn has_failed_sibling(&self, slot: usize) -> bool {
-        self.slots[slot].region.as_ref().is_some_and(Region::has_failed_sibling)
+    /// The region of a slot, if it [has failed](Region::has_failed).
+    pub fn failed_region(&self, slot: usize) -> Option<&Region> {
+        self.slots[slot].region.as_ref().filter(|region| region.has_failed())
     }
 
     /// Whether a retired region may still have operations.
@@ -449,10 +449,12 @@ impl DiskRing {
         };
         let region = self.slots[operation.device].region.as_ref().expect("the slot has a region");
         let is_stored = matches!(operation.work, Work::Write { .. } | Work::Flush);
-        if failed.is_some_and(|errno| is_stored || errno == DiskError::DISCONNECTED.errno) {
-            region.file().on_failure();
+        match failed {
+            Some(errno) if errno == DiskError::DISCONNECTED.errno => region.file().on_failure(errno),
+            Some(errno) if is_stored => region.on_failure(errno),
+            _ => {}
         }
-        let failed = failed.or((is_stored && region.has_failed_sibling()).then_some(libc::EIO));
+        let failed = failed.or((is_stored && region.has_failed()).then_some(libc::EIO));
         let operation = self.operations[index as usize].take().expect("the operation was found above");
         self.free.push(index);
         let length = operation.length as u64;

@@ -180,7 +180,7 @@ impl DeviceSet {
         })
     }
 
-    /// The stores that may lack writes after an earlier failure, with all others on their devices.
+    /// The stores that may lack writes after an earlier failure, with all others on the devices that have failed.
     ///
     /// # Errors
     /// The data directory is not readable.
@@ -188,7 +188,10 @@ impl DeviceSet {
         let recorded = self.failures.failed_before()?;
         let devices =
             self.identities.known.iter().filter(|known| known.store_ids().any(|id| recorded.contains(&id)));
-        Ok(&recorded | &devices.flat_map(KnownDevice::store_ids).collect())
+        let with_cache = self.failures.failed_with_cache()?;
+        let caches = self.caches.iter().filter(|cache| cache.journals().any(|id| with_cache.contains(&id)));
+        Ok(&recorded
+            | &devices.flat_map(KnownDevice::store_ids).chain(caches.flat_map(Cache::journals)).collect())
     }
 
     /// Gives up the device at this path, which has left the list.

@@ -28,6 +28,8 @@ use crate::store::StoreMark;
 const PREFIX: &str = "failed-";
 /// Prefix of the files that record the progress of a store. The store follows it.
 const MARK_PREFIX: &str = "mark-";
+/// The content of such a file if the failure was that of the cache device with the journal.
+const OF_CACHE: &[u8] = b"cache\n";
 const FLUSHED_FILE: &str = "flushed";
 /// Stands for any earlier incarnation. Real numbers start at 1.
 const EARLIER: Incarnation = Incarnation(0);
@@ -59,14 +61,14 @@ impl Failures {
     }
 
     /// Records that the store failed in this incarnation. The record is on stable media when it returns.
-    pub fn record(&self, store: StoreId) -> io::Result<()> {
-        self.record_for(store, self.incarnation)
+    pub fn record(&self, store: StoreId, is_of_cache: bool) -> io::Result<()> {
+        self.write(&self.failure_file(store, self.incarnation), if is_of_cache { OF_CACHE } else { b"" })
     }
 
     /// Records that the store may have lost writes of an earlier incarnation.
     /// The record is on stable media when it returns.
     pub fn record_earlier(&self, store: StoreId) -> io::Result<()> {
-        self.record_for(store, EARLIER)
+        self.write(&self.failure_file(store, EARLIER), b"")
     }
 
     /// Like `record_earlier`. An error is logged, and `problem` reports it.
@@ -74,10 +76,6 @@ impl Failures {
         if let Err(error) = self.record_earlier(store) {
             tracing::error!(%store, %error, "cannot record in the data directory that the store may lack writes");
         }
-    }
-
-    fn record_for(&self, store: StoreId, incarnation: Incarnation) -> io::Result<()> {
-        self.write(&self.failure_file(store, incarnation), b"")
     }
 
     fn failure_file(&self, store: StoreId, incarnation: Incarnation) -> PathBuf {
@@ -150,6 +148,17 @@ impl Failures {
         Ok(self.earlier()?.into_iter().map(|(store, _)| store).collect())
     }
 
+    /// Those of `failed_before` whose cache device has failed.
+    pub fn failed_with_cache(&self) -> io::Result<BTreeSet<StoreId>> {
+        let is_of_cache = |file: &Path| std::fs::read(file).is_ok_and(|content| content == OF_CACHE);
+        Ok(self
+            .earlier()?
+            .into_iter()
+            .filter(|(_, file)| is_of_cache(file))
+            .map(|(store, _)| store)
+            .collect())
+    }
+
     /// Removes the records of earlier failures of the `known` stores, after the cluster has learned of them.
     ///
     /// The records of stores whose devices are missing stay, because those stores were not reported.
@@ -172,13 +181,13 @@ mod tests {
         let stores = |failures: &Failures| -> Vec<u64> {
             failures.failed_before().unwrap().into_iter().map(|store| store.0).collect()
         };
-        incarnation(1).record(StoreId(0xab)).unwrap();
+        incarnation(1).record(StoreId(0xab), false).unwrap();
         assert!(stores(&incarnation(1)).is_empty(), "the present incarnation reports its failures itself");
         let second = incarnation(2);
         assert_eq!(stores(&second), [0xab]);
         // The store fails again before the cluster knows of the first failure.
-        second.record(StoreId(0xab)).unwrap();
-        second.record(StoreId(0xcd)).unwrap();
+        second.record(StoreId(0xab), false).unwrap();
+        second.record(StoreId(0xcd), false).unwrap();
         second.forget_earlier(&[StoreId(0xcd)].into()).unwrap();
         assert_eq!(stores(&second), [0xab], "its device was missing, so its failure was not reported");
         second.forget_earlier(&[StoreId(0xab)].into()).unwrap();

@@ -35,6 +35,10 @@ pub(super) struct Devices {
     pub read_cache: Option<(String, usize)>,
     /// Latencies of writes to the journal's device. Every client write waits for one.
     pub writes: Recent,
+    /// How one of them has failed, or empty. The text continues a sentence that begins with `path`.
+    pub failure: String,
+    /// See `OpenStore::underuse`.
+    pub underuse: Vec<String>,
 }
 
 impl Devices {
@@ -80,7 +84,7 @@ impl Shard {
     }
 
     pub(super) fn add_store(&mut self, open: OpenStore) -> Result<(), BootError> {
-        let OpenStore { mut store, recovered, capacity, journal, media } = open;
+        let OpenStore { mut store, recovered, capacity, journal, media, underuse } = open;
         let (id, regions) = (store.id(), std::iter::once(&capacity).chain(&journal));
         let write_caches = regions.map(|region| region.file().write_cache().clone()).collect();
         let (path, cache_path) = (path_of(&capacity), journal.as_ref().map(path_of));
@@ -101,6 +105,8 @@ impl Shard {
                 cache_slot,
                 read_cache: None,
                 writes,
+                failure: String::new(),
+                underuse,
             },
         );
         store.use_buffers(self.buffers);
@@ -157,11 +163,24 @@ impl Shard {
 
     /// Fails the stores whose device has failed under another store. Busy ones have noticed that at their next write.
     pub(super) fn follow_failed_siblings(&mut self) {
-        for (store, devices) in &self.devices {
-            if self.ring.as_ref().is_some_and(|ring| ring.has_failed_sibling(devices.capacity_slot)) {
-                self.driver.store_mut(*store).on_disconnected();
+        let Some(ring) = &self.ring else { return };
+        for (store, devices) in self.devices.iter_mut().filter(|(_, devices)| devices.failure.is_empty()) {
+            if let Some(capacity) = ring.failed_region(devices.capacity_slot) {
+                devices.failure = capacity.file().last_failure();
+            } else if let Some(journal) = ring.failed_region(devices.journal_slot()) {
+                let (path, failure) = (path_of(journal), journal.file().last_failure());
+                devices.failure = format!("has its journal on {path}, which {failure}");
+            } else {
+                continue;
             }
+            self.driver.store_mut(*store).on_disconnected();
         }
+    }
+
+    /// Whether the cache device with the journal of a store has failed.
+    pub(super) fn has_failed_cache(&self, store: StoreId) -> bool {
+        let slot = self.devices.get(&store).and_then(|devices| devices.cache_slot);
+        self.ring.as_ref().zip(slot).is_some_and(|(ring, slot)| ring.failed_region(slot).is_some())
     }
 
     fn close(&mut self, store: StoreId) {

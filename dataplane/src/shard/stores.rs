@@ -49,6 +49,8 @@ pub struct StorePlan {
     pub format: Option<FormatParameters>,
     /// It is a part of a divided device, and has lost its superblocks.
     pub is_lost: bool,
+    /// See `OpenStore::underuse`.
+    pub underuse: Option<String>,
 }
 
 /// An open store with its devices.
@@ -59,6 +61,8 @@ pub struct OpenStore {
     pub capacity: Region,
     pub journal: Option<Region>,
     pub media: Media,
+    /// Space or settings that the format leaves unused. Each text continues a sentence that begins with the path.
+    pub underuse: Vec<String>,
 }
 
 impl OpenStore {
@@ -226,12 +230,13 @@ pub fn open_store(
         tracing::error!(code = Code::StoreCorrupt.number(), %device, "the device {problem}");
         return Ok(Err(BrokenStore { id: Some(id), device, media, problem }));
     }
+    let mut underuse = Vec::from_iter(plan.underuse.clone());
     if let Some(parameters) = &plan.format {
         tracing::info!(device = %path.display(), store = %id, is_encrypted = capacity.cipher().is_some(), "formatting a store");
         Store::format(&capacity, journal.as_ref().map(|device| device as _), parameters, pool)
             .map_err(|source| BootError::Format { path: path.clone(), source })?;
     } else {
-        grow(&capacity, pool);
+        underuse.extend(grow(&capacity, pool));
     }
     if plan.write_cache == WriteCache::None {
         let declared = capacity.file().declare_write_through().map_err(BootError::Device);
@@ -278,21 +283,19 @@ pub fn open_store(
         tracing::error!(store = %id, %error, "cannot record the store's progress in the data directory");
     }
     tracing::info!(device = %path.display(), store = %store.id(), groups = recovered.groups.len(), damaged = recovered.damaged, from_summary = recovered.has_used_summary, "store open");
-    Ok(Ok(OpenStore { store, recovered, capacity, journal, media }))
+    Ok(Ok(OpenStore { store, recovered, capacity, journal, media, underuse }))
 }
 
 /// Extends the store to the end of an enlarged device.
 ///
-/// A store that cannot grow keeps its size, and the log gives the reason.
-fn grow(capacity: &Region, pool: &'static BufferPool) {
-    let device = capacity.file().path().display();
+/// A store that cannot grow keeps its size. Returns the reason.
+fn grow(capacity: &Region, pool: &'static BufferPool) -> Option<String> {
     // Only the last store could grow. The others would then be full long before the device.
     if capacity.is_part() {
-        if let Ok(Some(bytes)) = Store::unused_bytes(capacity, pool) {
-            let unused = Amount(bytes);
-            tracing::warn!(%device, "{unused} of the enlarged device are not used, because it has several stores; remove it, and add it again");
-        }
-        return;
+        let unused = Amount(Store::unused_bytes(capacity, pool).ok()??);
+        return Some(format!(
+            "has {unused} of unused space, because a device with several stores does not grow"
+        ));
     }
     let grown = Store::unused_bytes(capacity, pool).and_then(|unused| {
         unused.map_or(Ok(()), |bytes| capacity.file().allocate_end(bytes))?;
@@ -300,15 +303,14 @@ fn grow(capacity: &Region, pool: &'static BufferPool) {
         Ok(Store::grow(capacity, pool)?.filter(|_| unused.is_some()))
     });
     match grown {
-        Ok(None) => {}
-        Ok(Some(Growth { before_bytes, after_bytes })) => {
-            let (before, after) = (Amount(before_bytes), Amount(after_bytes));
+        Ok(growth) => {
+            let Growth { before_bytes, after_bytes } = growth?;
+            let (device, before, after) =
+                (capacity.file().path().display(), Amount(before_bytes), Amount(after_bytes));
             tracing::info!(%device, "the device is larger than before: the store's capacity grows from {before} to {after}");
+            None
         }
-        Err(error) => {
-            let code = error.code().number();
-            tracing::error!(code, %device, "the device is larger than its store, but the store cannot grow: {error}");
-        }
+        Err(error) => Some(format!("is larger than its store, which cannot grow: {error}")),
     }
 }
 

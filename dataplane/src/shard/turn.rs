@@ -175,7 +175,8 @@ impl Shard {
     /// Records in the data directory that a store failed, so that a later incarnation reports it too.
     fn record_failure(&mut self, store: StoreId) {
         let problem = format!("the failure of store {store} cannot be recorded");
-        let thread = self.in_data_directory(problem, move |failures| failures.record(store));
+        let is_of_cache = self.has_failed_cache(store);
+        let thread = self.in_data_directory(problem, move |failures| failures.record(store, is_of_cache));
         self.record_threads.extend(thread);
     }
 

@@ -159,8 +159,14 @@ fn tune_plans_for_the_host_of_a_topology_file() {
     };
     let sockets = socket(0, "") + &socket(1, r#"<object type="OSDev" name="nvme0n1" osdev_type="0"/>"#);
     let machine = object("Machine", 0, 0xffff, 3, &sockets);
-    fs::write(&file, format!("<?xml version=\"1.0\"?>\n<topology version=\"2.0\">{machine}</topology>\n"))
+    let write = |kinds: &str| {
+        fs::write(
+            &file,
+            format!("<?xml version=\"1.0\"?>\n<topology version=\"2.0\">{machine}{kinds}</topology>\n"),
+        )
         .unwrap();
+    };
+    write("");
     let tune = |file: &Path, devices, is_json: bool| {
         let mut command = Command::new(program("xsan-cli"));
         Answer::of(
@@ -176,6 +182,10 @@ fn tune_plans_for_the_host_of_a_topology_file() {
             .take()
     };
     assert_eq!(["/dev/nvme0n1", "nvme0n1,nvme@0", "hdd@0"].map(cores), ["12-15", "6-7,14-15", "6-7"]);
+    let kind =
+        |set, name| format!(r#"<cpukind cpuset="{set}"><info name="CoreType" value="{name}"/></cpukind>"#);
+    write(&(kind("0x0000f0f0", "IntelAtom") + &kind("0x00000f0f", "IntelCore")));
+    assert_eq!(cores("hdd@0"), "2-3");
     tune(&file, "nvme@2", false).refused_with(&[Code::InvalidArgument], &["nvme@2", "nvme0n1"]).unwrap();
     tune(Path::new("/etc/passwd"), "nvme@0", false)
         .refused_with(&[Code::InvalidArgument], &["lstopo"])

@@ -157,6 +157,33 @@ fn a_disconnected_cache_device_is_named_and_its_store_returns_with_it() {
     cluster.stop().unwrap();
 }
 
+/// An idle store went on, although the cache of the device may have lost its journal too.
+#[test]
+fn a_failed_write_to_a_cache_device_fails_all_stores_with_a_journal_on_it() {
+    let cluster = Cluster::start_small(3).unwrap();
+    let devices = ["cache.img", "a.img", "b.img"].map(|name| over_file(&cluster, name));
+    for (device, role) in devices.iter().zip(["ssd --role cache", "hdd", "hdd"]) {
+        cluster.run(&format!("device add node-002 {} --type {role}", device.path().display())).unwrap();
+    }
+    cluster.run("policy create slow --replica-count 1 --media hdd").unwrap();
+    cluster.run("volume create --name vm --size 4MiB --policy slow").unwrap();
+    cluster.fill(0, "vm", 4096, 1).unwrap();
+    cluster.connect(0, "vm").unwrap().flush().unwrap();
+    cluster.wait_destaged().unwrap();
+    devices[0].set_read_only(true).unwrap();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| client.write(0, &[7; 4096]).is_ok());
+        for disk in &devices[1..] {
+            let problem =
+                format!("{} has its journal on {}", disk.path().display(), devices[0].path().display());
+            cluster.wait_finding("STORE_FAILED", &problem, true).unwrap();
+        }
+        devices[0].set_read_only(false).unwrap();
+        cluster.kill_data(VICTIM).unwrap();
+    });
+}
+
 mod timed {
     use super::*;
 

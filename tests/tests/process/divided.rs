@@ -42,6 +42,7 @@ fn all_stores_of_a_device_fail_together_and_return_together() -> Result<()> {
     wait_failed(&cluster, 4)?;
     let health = cluster.cli(&["health"])?.stdout;
     ensure!(health.matches("STORE_FAILED").count() == 1 && devices(&cluster)?.len() == 1, "{health}");
+    ensure!(health.contains("because it is read-only"), "{health}");
     cluster.device(VICTIM).set_read_only(false)?;
     cluster.kill_data(VICTIM)?;
     wait_failed(&cluster, 0)?;

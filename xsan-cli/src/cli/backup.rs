@@ -245,7 +245,9 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
             note(format_args!("note: the files of {}@{id} are deleted; its backup had failed", point.volume));
         }
     }
-    with_failures("point", (!saved.is_empty()).then(|| show::saved(&saved, as_json)), unsaved)
+    let shown = with_failures("point", (!saved.is_empty()).then(|| show::saved(&saved, as_json)), unsaved)?;
+    let is_whole = saved.iter().all(|saved| saved.point.missing.is_none());
+    Ok(if is_whole { shown } else { Shown { exit_code: exit::REFUSED, ..shown } })
 }
 
 /// `text` is the result of the sets that have succeeded. Without any, the last failure is that of the command.

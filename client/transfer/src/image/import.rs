@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use xsan_client::{Change, ClientError, ControlClient, VolumeError, booted_node, once_closed};
+use xsan_client::{Change, ClientError, ControlClient, VolumeError, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BeginTaskRequest, TaskKind, Volume};
 use xsan_protocol::units::SECTOR_SIZE;
@@ -212,7 +212,6 @@ async fn check_target(
 /// Replaces the content of a volume by that of the image.
 async fn fill(job: &Job<'_>, image: &Image, info: &Info, progress: &Meter) -> Result<(), TransferError> {
     let name = job.volume.as_str();
-    let nodes = || async { job.client.get_map_of_nodes().await.about("volume", name).map(|map| map.nodes) };
     let disk = job.open(None).await?;
     job.begin_writing().await?;
     if !job.is_new {
@@ -222,14 +221,16 @@ async fn fill(job: &Job<'_>, image: &Image, info: &Info, progress: &Meter) -> Re
     disk.close().await;
     let mut rewrites = 0;
     loop {
-        let before = nodes().await?;
+        let before = job.client.get_map_of_nodes().await.about("volume", name)?.nodes;
         image.copy_to(info, &server, &job.export(), progress).await?;
         // qemu-img ignores errors of its last flush. A flush covers the writes of all connections.
         let disk = job.open(None).await?;
         let flushed = disk.flush().await;
         disk.close().await;
         // But it cannot bring back those that a power failure has taken. A second copy writes the same places.
-        let Some(node) = booted_node(&before, &nodes().await?) else { return Ok(flushed?) };
+        let Some(node) = job.client.booted_since(&before).await.about("volume", name)? else {
+            return Ok(flushed?);
+        };
         if rewrites == REWRITES_MAX {
             return Err(VolumeError::Unflushed { volume: name.to_owned(), node }.into());
         }

@@ -73,7 +73,9 @@ pub async fn catch_up(context: &Context) -> Option<Arc<ClusterState>> {
     if leader == context.handle.node() {
         return context.handle.leadership().map(|_| context.handle.state());
     }
-    let map = context.nodes.ask_at::<calls::GetMap>(&address, proto::GetMapRequest { only_nodes: true });
+    let map = context
+        .nodes
+        .ask_at::<calls::GetMap>(&address, proto::GetMapRequest { only_nodes: true, is_current: false });
     let version = tokio::time::timeout(ANSWER_WAIT, map).await.ok()?.ok()?.version;
     let mut state = context.handle.watch_state();
     let reached = state.wait_for(|state| state.version().0 >= version);

@@ -679,6 +679,13 @@ fn check_store(node: &proto::NodeStatus, store: &proto::StoreStatus, found: &mut
         let message = format!("{} has lost its read cache on {}", store.device, store.read_cache_device);
         found.add(Check::CacheUnused, object(), message);
     }
+    if !store.underuse.is_empty() {
+        found.add(
+            Check::DeviceUnderused,
+            object(),
+            format!("{} {}", store.device, store.underuse.join("; it ")),
+        );
+    }
     if store.checksum_errors > 0 {
         let (bad, good) = (store.checksum_errors, store.repaired_pages);
         let message =

@@ -21,6 +21,9 @@ pub fn read(file: &Path, devices: &[String], card: Option<&str>) -> Result<(Host
     let numbers = topology.objects_with_type(ObjectType::PU).filter_map(TopologyObject::os_index);
     let mut host = host::describe(Some(&topology), numbers.collect(), None);
     host.threads.sort_by_key(|thread| thread.number);
+    let xml = std::fs::read(file).map_err(|error| refused(error.to_string()))?;
+    let xml = String::from_utf8_lossy(&xml);
+    host.threads.iter_mut().for_each(|thread| thread.speed = speed(&xml, thread.number).unwrap_or(1));
     let name_of = |device: &TopologyObject| device.name().map(|name| name.to_string_lossy().into_owned());
     let find = |given: &str, kinds: &[&str]| {
         let name = given.strip_prefix("/dev/").unwrap_or(given);
@@ -56,6 +59,24 @@ pub fn read(file: &Path, devices: &[String], card: Option<&str>) -> Result<(Host
     let drives = devices.iter().map(drive).collect::<Result<_, _>>()?;
     let card = card.map(|name| find(name, &["card"])).transpose()?;
     Ok((Host { card: card.and_then(|(node, _)| node), ..host }, drives))
+}
+
+/// Like `host::speed`, from the elements `cpukind`. The hwloc of this host may be too old to know them.
+fn speed(xml: &str, thread: usize) -> Option<u64> {
+    fn quoted<'a>(text: &'a str, behind: &str) -> Option<&'a str> {
+        text.split_once(behind)?.1.split('"').next()
+    }
+    // A set is a list of 32-bit words, the highest first. An empty word is 0.
+    let has_thread = |kind: &&str| {
+        let word = quoted(kind, r#"cpuset=""#).and_then(|set| set.rsplit(',').nth(thread / 32));
+        let word = word.and_then(|word| u32::from_str_radix(word.trim_start_matches("0x"), 16).ok());
+        word.is_some_and(|word| word >> (thread % 32) & 1 == 1)
+    };
+    let kind = xml.split("<cpukind ").skip(1).find(has_thread)?.split("</cpukind>").next()?;
+    let info = |name| quoted(kind, &format!(r#"name="{name}" value=""#));
+    let number = |name| info(name).and_then(|value| value.parse::<u16>().ok()).map_or(1, u64::from);
+    let is_big = info("CoreType") == Some("IntelCore");
+    Some(number("LinuxCapacity") * number("FrequencyMaxMHz") * (1 + u64::from(is_big)))
 }
 
 fn load(file: &Path) -> Result<Topology, String> {

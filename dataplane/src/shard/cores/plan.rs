@@ -154,7 +154,7 @@ impl Host {
             "has a pinned guest"
         } else if chosen.iter().any(|other| other.core == thread.core) {
             "is the second thread of another shard's core"
-        } else if chosen.iter().any(|other| thread.speed < other.speed * FAST_PERCENT / 100) {
+        } else if chosen.iter().any(|other| thread.speed * 100 < other.speed * FAST_PERCENT) {
             "is a slow one"
         } else {
             "is farther from the disks or the network card than others"
@@ -184,7 +184,7 @@ impl Host {
         let taken = BTreeSet::from_iter(inherited().filter(has_guest).map(|thread| thread.number));
         let is_narrow = |pin: &&Pin| inherited().any(|thread| !pin.threads.contains(&thread.number));
         let used = BTreeSet::from_iter(pins.iter().filter(is_narrow).flat_map(|pin| &pin.threads));
-        let fast = inherited().map(|thread| thread.speed).max().unwrap_or(0) * FAST_PERCENT / 100;
+        let fast = inherited().map(|thread| thread.speed).max().unwrap_or(0) * FAST_PERCENT;
         let left = count.saturating_sub(chosen.len());
         for index in 0..left {
             // With fewer shards than disks, each NUMA node gets its share of them.
@@ -194,7 +194,7 @@ impl Host {
                 let distances = [place, card].map(|node| self.distance(thread, node));
                 let is_new = !wish.present().contains(&thread.number);
                 let lesser = (
-                    Reverse(thread.speed.min(fast)),
+                    Reverse((thread.speed * 100).min(fast)),
                     is_new,
                     used.contains(&thread.number),
                     Reverse(thread.core),

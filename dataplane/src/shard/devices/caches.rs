@@ -197,7 +197,7 @@ pub(super) fn divide(caches: &[Cache], stores: usize) -> Vec<Option<Region>> {
     let region = |(index, number): (usize, u64)| {
         let (file, whole) = usable[index];
         let bytes = whole.bytes / counts[index] / UNIT_SIZE as u64 * UNIT_SIZE as u64;
-        (bytes > 0).then(|| Region::new(file, Extent { offset: whole.offset + number * bytes, bytes }))
+        (bytes > 0).then(|| Region::of_copies(file, Extent { offset: whole.offset + number * bytes, bytes }))
     };
     chosen.into_iter().map(|choice| choice.and_then(region)).collect()
 }

@@ -51,7 +51,7 @@ impl Seen {
     pub fn describe(&self) -> String {
         match self {
             Self::Own { id, .. } => format!("holds store {id}, which the node has given up"),
-            Self::Blank => "is empty".to_owned(),
+            Self::Blank => "is empty or has lost its first blocks".to_owned(),
             Self::Newer => "holds a store of a newer release".to_owned(),
             Self::Absent => "does not exist".to_owned(),
             Self::Stranger(text) | Self::Foreign(text) | Self::Unreadable(text) => text.clone(),

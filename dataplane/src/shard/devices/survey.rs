@@ -109,9 +109,6 @@ impl DeviceSet {
                 Ok(Found { file, .. }) if may_create => self.stores_of_new(device, file, &listed)?,
                 _ => identities.at(&device.path).map_or(1, |known| known.stores),
             };
-            if let Some(wanted) = device.stores.filter(|wanted| *wanted != count) {
-                tracing::warn!(device = %device.path.display(), "the device keeps the {count} store(s) of its format; for {wanted}, remove it and add it again");
-            }
             counts.push((device, count));
         }
         for ((listed, found), shards) in capacities.iter().zip(self.shards_for(&counts, &changes.leaving)) {
@@ -475,7 +472,9 @@ impl DeviceSet {
         format: Option<FormatParameters>,
     ) -> Vec<StorePlan> {
         (self.capacities[index].id, self.capacities[index].regions) = (Some(regions[0].0), regions);
-        let Capacity { listed, regions, .. } = &self.capacities[index];
+        let Capacity { listed, regions, shards, .. } = &self.capacities[index];
+        let (count, wanted) =
+            (shards.len(), listed.stores.filter(|wanted| usize::from(*wanted) != shards.len()));
         let plan = |own: &[(StoreId, Region)]| StorePlan {
             id: own[0].0,
             capacity: own[0].1.clone(),
@@ -489,6 +488,9 @@ impl DeviceSet {
             memory: self.memory.clone(),
             format: format.clone(),
             is_lost: false,
+            underuse: wanted.filter(|_| own[0].0 == regions[0].0).map(|wanted| {
+                format!("was formatted with \"stores\": {count}, and ignores the configured {wanted}")
+            }),
         };
         regions.chunk_by(|a, b| a.0 == b.0).map(plan).collect()
     }

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::process::Command;
 
+use xsan_client::booted_node;
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::support::process::{Running, child_named};
@@ -99,10 +100,13 @@ fn long_commands_go_on_when_their_node_is_killed() {
     assert!(cluster.content(1, "copy@a", SMALL).unwrap() == small, "the imported changes differ");
 
     // After a boot, the flush of another connection proves nothing about earlier writes.
+    // The node may still count as up from before the kill, so its state does not show that it is back.
+    let before = cluster.control().map().unwrap().nodes;
     cluster.node_mut(0).start_after_boot().unwrap();
     cluster
-        .wait_status("the node to be up", SETTLE_DEADLINE, |status| {
-            status.nodes.iter().all(|node| node.state == "up")
+        .wait_status("the boot to be known", SETTLE_DEADLINE, |status| {
+            booted_node(&before, &Vec::from_iter(status.nodes.iter().filter_map(|one| one.node.clone())))
+                .is_some()
         })
         .unwrap();
     tools::run("kill", ["-CONT", &qemu]).unwrap();
@@ -112,8 +116,8 @@ fn long_commands_go_on_when_their_node_is_killed() {
     )
     .unwrap();
     for command in [restore, import] {
-        let notes = finish(&cluster, command);
-        assert!(notes.contains("repeated"), "{notes}");
+        let (name, notes) = (command.0, finish(&cluster, command));
+        assert!(notes.contains("repeated"), "{name}: {notes}");
     }
     assert!(cluster.content(1, "restored", LARGE).unwrap() == large, "the restored volume differs");
     cluster

@@ -83,7 +83,8 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
     assert!(answer.exit_code == Some(1) && answer.stdout.contains("/srv/templates/debian"), "{answer:?}");
     // Regression: the top of a broken chain was called verified.
     create_overlay(&cluster, "images/top", "outside");
-    run("create images/top");
+    let answer = repository.run_under(&[], &cluster, "create images/top");
+    assert!(answer.exit_code == Some(1) && answer.stdout.contains("what images/outside needs"), "{answer:?}");
     let answer = repository.run_under(&[], &cluster, "verify images/top");
     assert!(answer.exit_code == Some(1) && answer.stdout.contains("/srv/templates/debian"), "{answer:?}");
 

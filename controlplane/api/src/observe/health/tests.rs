@@ -138,6 +138,7 @@ fn full_failed_and_damaged_stores_are_reported() {
     check(&|store| store.used_bytes = 860, &["STORE_NEARFULL"]);
     check(&|store| store.used_bytes = 960, &["STORE_FULL"]);
     check(&|store| store.read_cache_device = "/dev/ssd".into(), &["CACHE_UNUSED"]);
+    check(&|store| store.underuse = vec!["has unused space".into()], &["DEVICE_UNDERUSED"]);
     check(&|store| store.checksum_errors = 1, &["CHECKSUM_ERRORS"]);
     check(&|store| store.set_write_cache(proto::WriteCache::NoneReported), &[]);
     check(&|store| store.set_write_cache(proto::WriteCache::NoneDeclared), &["WRITE_CACHE_DECLARED"]);

@@ -125,7 +125,10 @@ fn another_disk_in_the_place_of_a_store_is_left_alone() {
     host.rename("sda", "away");
     host.empty("sda");
     let missing = format!("store {} is missing", ids[0]);
-    assert!(host.problem("sda").starts_with(&format!("is empty, and {missing}; to format")));
+    assert!(
+        host.problem("sda")
+            .starts_with(&format!("is empty or has lost its first blocks, and {missing}; to format"))
+    );
     host.make_foreign("sda");
     assert_eq!(host.problem("sda"), format!("holds an ext2/3/4 file system, and {missing}"));
     // The foreign disk is mounted, and has taken the other name.
@@ -143,7 +146,11 @@ fn an_empty_disk_is_not_formatted_at_the_first_start_after_an_upgrade() {
     let (host, ids) = ssd_and_hdd();
     host.change_identities(|all| *all = Identities::expected_by(&host.config).expect("it reads"));
     host.empty("sda");
-    assert!(host.problem("sda").starts_with("is empty, and the store that belongs there is missing"));
+    assert!(
+        host.problem("sda").starts_with(
+            "is empty or has lost its first blocks, and the store that belongs there is missing"
+        )
+    );
     assert_eq!(host.stores(&ids), ["", "sdb hdd"]);
 }
 
@@ -243,7 +250,7 @@ fn an_empty_cache_device_is_formatted_only_together_with_its_stores() {
     let mut host = Host::new(&super::PAIR);
     let ids = host.ids().expect("empty devices");
     host.empty("cache");
-    assert!(host.problem("capacity").contains("is empty, and store"));
+    assert!(host.problem("capacity").contains("is empty or has lost its first blocks, and store"));
     host.force_format(&["capacity"]);
     let after = host.ids().expect("the store is named");
     assert!(after.len() == 1 && after != ids, "{after:?}");

@@ -40,6 +40,12 @@ fn the_format_fixes_the_number_and_the_size_of_the_stores() {
     assert_eq!(Vec::from_iter(stores.iter().map(|store| store.id)), ids);
     // With a grown last store, writes failed when the device was a third full.
     assert_eq!(stores[2].capacity_bytes, stores[1].capacity_bytes);
+    let opened = host.open_for("c", 1, 1).expect("it opens").stores;
+    let underuse = Vec::from_iter(opened.into_iter().flat_map(|open| open.underuse));
+    assert!(
+        matches!(&underuse[..], [a, b] if a.contains("configured 2") && b.contains("unused space")),
+        "{underuse:?}"
+    );
     host.forget();
     assert_eq!(host.ids().expect("the superblock has their number"), ids);
 }
@@ -108,6 +114,18 @@ fn a_recorded_failure_counts_for_all_stores_of_its_device() {
     host.failures().record_earlier(ids[1]).expect("it writes");
     let (set, _) = host.survey("c", 1, 1).expect("it opens");
     assert_eq!(Vec::from_iter(set.failed_before().expect("it reads")), ids[..3]);
+}
+
+#[test]
+fn only_a_recorded_failure_of_a_cache_counts_for_all_its_journals() {
+    let host = Host::new(&[("a", Role::Capacity), ("b", Role::Capacity), ("cache", Role::Cache)]);
+    let ids = host.ids().expect("empty devices");
+    for (is_of_cache, count) in [(false, 1), (true, 2)] {
+        let earlier = Failures::new(host.config.cluster.data_dir.clone(), Incarnation(99));
+        earlier.record(ids[0], is_of_cache).expect("it writes");
+        let (set, _) = host.survey("c", 1, 1).expect("it opens");
+        assert_eq!(set.failed_before().expect("it reads").len(), count);
+    }
 }
 
 #[test]
