@@ -6,6 +6,7 @@ mod limits;
 mod many;
 mod mirrors;
 mod page;
+mod paths;
 mod polling;
 mod quota;
 mod rebuild;
@@ -16,7 +17,7 @@ mod ways;
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::shared::nodes;
@@ -41,31 +42,40 @@ enum Case {
     Nvme,
     Rebuild,
     Mirrors,
+    Paths,
+    Instructions,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "many,page,maximum,minimum,tenants,quota,snapshots,pauses,ext4,scrapes,shards,divided,polling,pool,copies,nvme,rebuild,mirrors"
-    )]
+    /// Without any, all of them.
+    #[arg(long, value_delimiter = ',')]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 20_000)]
     volumes: usize,
     /// Snapshots of one volume, in the case `many`.
     #[arg(long, default_value_t = 1000)]
     snapshots: usize,
-    /// Compares the costs without snapshots with those of the programs in this directory, instead of the cases.
-    #[arg(long, conflicts_with = "cases")]
+    /// Other programs, for the cases `paths` and `instructions`. Without cases, it compares the costs at depth 1.
+    #[arg(long)]
     programs: Option<PathBuf>,
+    /// Keeps the profiles of the case `instructions` in this directory.
+    #[arg(long)]
+    profiles: Option<PathBuf>,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if let Some(programs) = &arguments.programs {
-        return costs::plain(programs);
-    }
-    arguments.cases.iter().try_for_each(|case| match case {
+    let others = arguments.programs.as_deref();
+    let cases = match (&arguments.cases[..], others) {
+        ([], Some(others)) => return costs::plain(others),
+        ([], None) => Case::value_variants(),
+        (cases, _) => cases,
+    };
+    let compares = cases.iter().all(|case| matches!(case, Case::Paths | Case::Instructions));
+    ensure!(others.is_none() || compares, "only the cases paths and instructions measure other programs");
+    cases.iter().try_for_each(|case| match case {
+        Case::Paths => paths::run(others),
+        Case::Instructions => paths::instructions(others, arguments.profiles.as_deref()),
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
         Case::Page => page::run(arguments.volumes),
         Case::Maximum => limits::maximum(&nodes::start("8GiB")?),

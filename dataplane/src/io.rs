@@ -4,6 +4,8 @@
 
 use std::io;
 
+use smallvec::SmallVec;
+
 use crate::disk::buffers::{Buffer, BufferMut};
 
 /// The device of a store that an operation is for. Without a cache device, every operation uses `Capacity`.
@@ -16,13 +18,16 @@ pub enum DeviceRole {
     ReadCache,
 }
 
+/// The data of one write. Most have a head and a page, or only a page.
+pub type Parts = SmallVec<[Buffer; 2]>;
+
 /// One operation for a device of a store. Its completion has the same `id`. Completions come in any order.
 #[derive(Debug)]
 pub enum DiskAction {
     /// Reads whole pages from `offset` into `buffer`.
     Read { id: u64, device: DeviceRole, offset: u64, buffer: BufferMut },
     /// Writes `parts` (whole pages each) one after the other at `offset`.
-    Write { id: u64, device: DeviceRole, offset: u64, parts: Vec<Buffer> },
+    Write { id: u64, device: DeviceRole, offset: u64, parts: Parts },
     /// Forces everything that completed before to stable media.
     Flush { id: u64, device: DeviceRole },
     /// Lets the device forget whole pages. Their content is undefined afterwards.

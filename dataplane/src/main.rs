@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-/// A write allocates some dozen small objects, for which the C library's allocator is slower.
+use xsan_dataplane::stats::allocations::Allocator;
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
     xsan_dataplane::program::main()

@@ -6,6 +6,7 @@
 use hdrhistogram::Histogram;
 use xsan_formats::{latency, proto};
 
+pub mod allocations;
 pub mod slow;
 pub mod volumes;
 
@@ -62,6 +63,10 @@ names! {
         PolledUs "polled_us",
         /// Number of times that the shards' threads started to run.
         CpuRuns "cpu_runs",
+        /// Calls of the shards to the allocator.
+        Allocations "allocations",
+        /// Batches of frames that were sent to peers.
+        Sends "sends",
         FramesSent "frames_sent",
         FramesReceived "frames_received",
         SentBytes "sent_bytes",

@@ -47,11 +47,11 @@ impl Counted {
         self.0.path().to_owned()
     }
 
-    /// Returns the instructions of all data processes since the last call.
+    /// Returns the instructions of all data processes since the last call. Their profiles go into the directory `kept`.
     ///
     /// # Errors
     /// There have been other than `count` data processes: one has restarted.
-    pub fn take(&self, count: usize) -> Result<u64> {
+    pub fn take(&self, count: usize, kept: Option<&Path>) -> Result<u64> {
         let outputs = || -> Result<Vec<PathBuf>> {
             fs::read_dir(self.0.path().join("counts"))?.map(|entry| Ok(entry?.path())).collect()
         };
@@ -65,6 +65,10 @@ impl Counted {
         let total = |dump: &PathBuf| {
             let text = fs::read_to_string(dump)?;
             fs::remove_file(dump)?;
+            if let Some(kept) = kept {
+                fs::create_dir_all(kept)?;
+                fs::write(kept.join(dump.file_name().context("no name")?), &text)?;
+            }
             let total = text.lines().find_map(|line| line.strip_prefix("totals: "));
             Ok(total.context("callgrind wrote no total")?.parse::<u64>()?)
         };

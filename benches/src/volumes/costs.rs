@@ -56,10 +56,10 @@ fn compare(subjects: &[Subject]) -> Result<()> {
 fn instructions(subject: &Subject) -> Result<[f64; 2]> {
     let counted = Counted::new(&subject.programs)?;
     measure(counted.programs(), subject.snapshots, |cluster, job, _| {
-        counted.take(NODES)?;
+        counted.take(NODES, None)?;
         job.run_bytes(COUNTED_BYTES, &fio_report(cluster))?;
         cluster.wait_destaged()?;
-        Ok(per_operation(counted.take(NODES)?, COUNTED_BYTES))
+        Ok(per_operation(counted.take(NODES, None)?, COUNTED_BYTES))
     })
 }
 

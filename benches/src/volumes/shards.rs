@@ -16,7 +16,7 @@ const BYTES: u64 = 256 << 20;
 const RUNTIME: Duration = Duration::from_secs(3);
 const DEPTH: u32 = 32;
 
-fn socket(cluster: &Cluster) -> Result<PathBuf> {
+pub fn socket(cluster: &Cluster) -> Result<PathBuf> {
     let socket = cluster.cli_json(&["vm", "socket", "disk"])?;
     Ok(socket["path"].as_str().context("the answer has no path")?.into())
 }

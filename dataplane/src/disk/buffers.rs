@@ -330,8 +330,7 @@ impl BufferMut {
     /// Like [`Self::freeze`], without the first `begin` bytes.
     pub fn freeze_from(self, begin: usize) -> Buffer {
         let length = self.length;
-        let buffer = self.freeze();
-        if begin == 0 { buffer } else { buffer.slice(begin..length) }
+        self.freeze().into_slice(begin..length)
     }
 
     /// Size of the slot, up to which the buffer can grow.
@@ -399,11 +398,22 @@ impl Buffer {
     /// # Panics
     /// Panics if `range` is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Self {
+        self.clone().into_slice(range)
+    }
+
+    /// Like `slice`, without a further handle.
+    pub fn into_slice(mut self, range: Range<usize>) -> Self {
         assert!(range.start <= range.end && range.end <= self.length as usize);
-        let mut part = self.clone();
-        part.offset += range.start as u32;
-        part.length = (range.end - range.start) as u32;
-        part
+        self.offset += range.start as u32;
+        self.length = (range.end - range.start) as u32;
+        self
+    }
+
+    /// Whether it lies in the first quarter of the small buffers of `pool`.
+    /// All claims have room behind that, so a handle to such a buffer may stay for long.
+    pub fn may_stay_in(&self, pool: &BufferPool) -> bool {
+        let chunks = Area::Small.chunks(pool.bytes / CHUNK_BYTES, 0).len() / 4;
+        std::ptr::eq(self.pool, pool) && self.slot.first as usize * PAGE_SIZE < chunks * CHUNK_BYTES
     }
 
     pub fn as_ptr(&self) -> *const u8 {

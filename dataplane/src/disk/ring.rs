@@ -9,7 +9,7 @@
 //! - The ring owns every buffer of an operation until the kernel has completed the operation.
 //! - Every action ends in exactly one completion.
 //! - A partial transfer continues with the rest. A transfer that moves nothing is an error.
-//! - After a failure on a divided device, no write or flush of its stores succeeds.
+//! - After a failure of a device, no write or flush of a store that was open on it succeeds.
 //! - The kernel has at most `depth` operations of each region, so a slow device does not block the others.
 
 mod encrypted;
@@ -25,14 +25,14 @@ use xsan_formats::disk::superblock::OFFSETS;
 use xsan_formats::error::Code;
 use xsan_formats::units::PAGE_SIZE;
 
-use crate::disk::buffers::{Buffer, BufferMut, BufferPool};
+use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::disk::eventfd::EventFd;
 use crate::disk::monoio_buffers::VECTORS_PER_WRITE_MAX as IOV_MAX;
 use crate::disk::os;
 use crate::disk::reactor::Reactor;
 use crate::disk::region::Region;
 use crate::disk::runtime::spawn;
-use crate::io::{DiskAction, DiskCompletion, DiskError, DiskOk};
+use crate::io::{DiskAction, DiskCompletion, DiskError, DiskOk, Parts};
 use encrypted::{Chunk, Chunks};
 use threads::Threads;
 use uring::Uring;
@@ -76,11 +76,11 @@ enum Work {
     Read(BufferMut),
     Write {
         /// Keeps the memory allocated that `iovecs` points to.
-        _parts: Vec<Buffer>,
+        _parts: Parts,
         /// The same for an encrypted write.
         chunks: Vec<Box<Chunk>>,
         /// The parts of the write that are not written yet.
-        iovecs: Box<[libc::iovec]>,
+        iovecs: Vec<libc::iovec>,
         /// Number of completely written iovecs.
         next: usize,
     },
@@ -171,6 +171,8 @@ pub struct DiskRing {
     discards: Threads,
     discards_in_flight: usize,
     chunks: Chunks,
+    /// Those of completed writes. They keep their memory for later ones.
+    spare_iovecs: Vec<Vec<libc::iovec>>,
     has_retired: bool,
     slots: Vec<Slot>,
     /// Operations by index.
@@ -205,6 +207,7 @@ impl DiskRing {
             eventfd,
             depth: depth as usize,
             chunks: Chunks::default(),
+            spare_iovecs: Vec::new(),
             has_retired: false,
             slots: Vec::new(),
             operations: Vec::new(),
@@ -318,10 +321,10 @@ impl DiskRing {
             DiskAction::Write { id, offset, parts, .. } if region.cipher().is_some() => {
                 let (chunks, iovecs) = self.chunks.encrypt(region, offset, &parts);
                 let length = parts.iter().map(|part| part.len()).sum();
-                (id, offset, length, Work::Write { _parts: parts, chunks, iovecs: iovecs.into(), next: 0 })
+                (id, offset, length, Work::Write { _parts: parts, chunks, iovecs, next: 0 })
             }
             DiskAction::Write { id, offset, parts, .. } => {
-                let (work, length) = write_work(parts);
+                let (work, length) = write_work(parts, self.spare_iovecs.pop().unwrap_or_default());
                 (id, offset, length, work)
             }
             DiskAction::Flush { id, .. } => (id, 0, 0, Work::Flush),
@@ -352,7 +355,7 @@ impl DiskRing {
                 let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
                 let transfer = operation.rest(index);
                 // SAFETY: the operation owns the memory of the transfer until it completes.
-                // The iovecs are boxed and change only then.
+                // The iovecs are on the heap and change only then.
                 unsafe {
                     match &mut self.queue {
                         _ if matches!(transfer.kind, TransferKind::Discard { .. }) => {
@@ -472,7 +475,8 @@ impl DiskRing {
                 Ok(DiskOk::Read(buffer))
             }
             (None, Work::Discard) => Ok(DiskOk::Discarded),
-            (None, Work::Write { chunks, .. }) => {
+            (None, Work::Write { chunks, iovecs, .. }) => {
+                self.spare_iovecs.extend(chunks.is_empty().then_some(iovecs));
                 self.chunks.put_back(chunks);
                 self.counters.writes += 1;
                 self.counters.written_bytes += length;
@@ -526,8 +530,8 @@ impl RingOperation {
     }
 }
 
-fn write_work(parts: Vec<Buffer>) -> (Work, usize) {
-    let mut iovecs: Vec<libc::iovec> = Vec::with_capacity(parts.len());
+fn write_work(parts: Parts, mut iovecs: Vec<libc::iovec>) -> (Work, usize) {
+    iovecs.clear();
     let mut length = 0;
     for part in &parts {
         assert!(part.len().is_multiple_of(PAGE_SIZE) && (part.as_ptr() as usize).is_multiple_of(PAGE_SIZE));
@@ -540,7 +544,7 @@ fn write_work(parts: Vec<Buffer>) -> (Work, usize) {
             _ => iovecs.push(libc::iovec { iov_base: part.as_ptr().cast_mut().cast(), iov_len: part.len() }),
         }
     }
-    (Work::Write { _parts: parts, chunks: Vec::new(), iovecs: iovecs.into_boxed_slice(), next: 0 }, length)
+    (Work::Write { _parts: parts, chunks: Vec::new(), iovecs, next: 0 }, length)
 }
 
 /// Removes `count` transferred bytes from the front of `iovecs`. Returns the number of completed iovecs.

@@ -11,6 +11,8 @@
 //! - The thread sleeps in the reactor only when no task can run. So all tasks start with [`spawn`], which counts polls.
 //! - A timer is late by two periods at most, unless tasks keep each other running for longer.
 
+mod slots;
+
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
@@ -28,6 +30,7 @@ use monoio::{FusionRuntime, IoUringDriver, LegacyDriver, RuntimeBuilder};
 use crate::disk::driver::Driver;
 use crate::disk::os;
 use crate::disk::reactor::{PERIOD_NS, Reactor};
+pub use slots::start;
 
 /// With this many sleeps in a period, the reactor's timer costs less than the calls that it saves.
 const BUSY_SLEEPS: u32 = 6;
@@ -74,6 +77,7 @@ struct Rings {
 impl Runtime {
     /// Creates a runtime. Call it on the thread that runs it.
     pub fn new(driver: Driver) -> io::Result<Self> {
+        slots::forget();
         if driver == Driver::Epoll {
             let monoio = RuntimeBuilder::<LegacyDriver>::new().enable_timer().build()?.into();
             return Ok(Self { monoio, rings: None });

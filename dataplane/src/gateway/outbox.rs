@@ -18,7 +18,7 @@ use monoio::io::AsyncWriteRent;
 
 use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::Permit;
-use crate::volume::request::Segment;
+use crate::volume::request::{Segment, Segments};
 
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 
@@ -202,7 +202,7 @@ fn wake(slot: &RefCell<Option<Waker>>) {
 }
 
 /// Adds data and zeroes as plain bytes.
-pub(super) fn push_plain(gather: &mut Gather, segments: Vec<Segment>) {
+pub(super) fn push_plain(gather: &mut Gather, segments: Segments) {
     for segment in segments {
         match segment {
             Segment::Data(buffer) => gather.push_data(buffer),

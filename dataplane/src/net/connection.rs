@@ -87,6 +87,7 @@ pub enum ConnectionError {
 /// Counters of all connections of one shard.
 #[derive(Debug, Default)]
 pub struct Counters {
+    pub sends: Cell<u64>,
     pub frames_sent: Cell<u64>,
     pub frames_received: Cell<u64>,
     pub sent_bytes: Cell<u64>,
@@ -465,6 +466,7 @@ async fn write_frames(
             queue.reader_wake.notify();
         }
         let (mut bytes, mut held_bytes, mut has_large) = (0, 0, false);
+        counters.sends.update(|sends| sends + 1);
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);
         for frame in frames.drain(..) {
             head.clear();

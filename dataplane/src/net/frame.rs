@@ -2,8 +2,7 @@
 //!
 //! `connection` decodes and verifies frames; `replication` and `volume` build them.
 
-use std::sync::Arc;
-
+use xsan_formats::checksum::Checksums;
 use xsan_formats::checksum::crc32c;
 use xsan_formats::error::Code;
 use xsan_formats::limits::{FRAME_MAX, PAGES_PER_WRITE_MAX};
@@ -25,7 +24,7 @@ pub struct Frame {
     pub header: Header,
     pub meta: Meta,
     /// CRC32C of each page of `data`. `None` if `data` holds a list or parts of a page.
-    pub checksums: Option<Arc<[u32]>>,
+    pub checksums: Option<Checksums>,
     pub data: Option<Buffer>,
 }
 
@@ -227,7 +226,7 @@ impl Frame {
         let mut checksums = None;
         if shape.pages > 0 {
             let entry = |entry: &[u8]| u32::from_le_bytes(entry.try_into().expect("chunks of four bytes"));
-            let table: Arc<[u32]> = table.chunks_exact(4).map(entry).collect();
+            let table: Checksums = table.chunks_exact(4).map(entry).collect();
             let lost = if let Meta::Push(push) = meta { push.lost } else { 0 };
             let is_lost = |page: usize| page < u16::BITS as usize && lost >> page & 1 == 1;
             let mut pages = crc::of_pages(bytes).zip(table.iter()).enumerate();

@@ -3,8 +3,8 @@
 //! Used by every other file of `replication`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{
     BlockKey, FencingToken, GroupId, Incarnation, Layer, MapVersion, NodeId, PoolId, Seq, StoreId, Version,
@@ -197,7 +197,7 @@ pub(super) struct RepairJob {
     pub buffer: BufferMut,
     /// The pages that are still damaged, numbered from the start of the block.
     pub damaged: Vec<u16>,
-    pub expected: Arc<[u32]>,
+    pub expected: Checksums,
     pub asked: NodeId,
     pub tried: Vec<NodeId>,
     /// Whether a replica may have the pages although it did not send them: it refused, or is behind.

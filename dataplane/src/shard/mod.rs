@@ -50,7 +50,7 @@ use crate::stats::Stats;
 use crate::volume::pending::{Answer, PendingRequests};
 use crate::volume::request::Refusal;
 use crate::volume::routes::Routes;
-use crate::volume::{VolumeClient, wire};
+use crate::volume::{ShardMap, VolumeClient, wire};
 
 pub mod boot;
 mod control;
@@ -110,7 +110,7 @@ pub enum Event {
     /// Another period has passed, in which connections may have been idle.
     CloseIdle,
     /// A request by a gateway of this shard to a group of this shard.
-    Request(Box<Request>),
+    Request(Request),
     /// A request by a gateway of this shard to another node's group.
     /// The reply completes pending request `number`.
     Send {
@@ -256,7 +256,7 @@ struct Inner {
     wake: Notify,
     /// Set by each turn that leaves work which needs regular ticks.
     tick_wanted: Notify,
-    map: RefCell<Arc<ClusterMap>>,
+    map: RefCell<ShardMap>,
     next_connection: Cell<ConnectionId>,
 }
 
@@ -277,7 +277,7 @@ impl Handle {
         self.0.wake.notify();
     }
 
-    fn map(&self) -> Arc<ClusterMap> {
+    fn map(&self) -> ShardMap {
         self.0.map.borrow().clone()
     }
 

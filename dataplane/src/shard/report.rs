@@ -14,7 +14,7 @@ use crate::disk::write_cache::WriteCache;
 use crate::gateway::vhost::Gateway;
 use crate::replication;
 use crate::stats::volumes::AllVolumes;
-use crate::stats::{Counter, Stage, Stats};
+use crate::stats::{Counter, Stage, Stats, allocations};
 use crate::store::{Store, StoreSpace};
 
 /// Shortest interval between two reports of the stores' used space.
@@ -76,12 +76,16 @@ impl Shard {
         stats.add(Counter::CpuUs, ran_ns / 1000);
         stats.add(Counter::CpuWaitUs, waited_ns / 1000);
         stats.add(Counter::CpuRuns, runs);
+        stats.add(Counter::Allocations, allocations::of_thread());
         stats.add(Counter::BufferWaits, self.buffers.refused_requests());
         // The gateways of all shards count together.
         if self.control.is_some() {
-            stats.add(Counter::BufferWaits, self.sharing.gateways().pool_waits.load(Ordering::Relaxed));
+            let gateways = self.sharing.gateways();
+            stats.add(Counter::BufferWaits, gateways.pool_waits.load(Ordering::Relaxed));
+            stats.add(Counter::CopiedBytes, gateways.copied_bytes.load(Ordering::Relaxed));
         }
         let net = &self.connections.counters;
+        stats.add(Counter::Sends, net.sends.get());
         stats.add(Counter::FramesSent, net.frames_sent.get());
         stats.add(Counter::FramesReceived, net.frames_received.get());
         stats.add(Counter::SentBytes, net.sent_bytes.get());
@@ -90,6 +94,7 @@ impl Shard {
         stats.add(Counter::ZeroCopyBytes, net.loans.sent_bytes.get());
         for store in self.driver.stores() {
             let counters = store.status().counters;
+            stats.add(Counter::CopiedBytes, counters.copied_bytes);
             stats.add(Counter::EntryBytes, counters.entry_bytes);
             stats.add(Counter::WrittenBytes, counters.written_bytes());
             stats.add(Counter::ReadBytes, counters.read_bytes);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use xsan_formats::error::{Code, Retry};
 use xsan_formats::ids::{GroupId, MapVersion, NodeId, PoolId, ShardIndex, VolumeId};
 use xsan_formats::limits::IO_TIMEOUT;
-use xsan_formats::map::{ClusterMap, Durability, Volume};
+use xsan_formats::map::{Durability, Volume};
 
 use super::{Admissions, Event, Handle, Identity, Message, Opened, Opens};
 use crate::disk::os;
@@ -19,7 +19,7 @@ use crate::stats::volumes::{Operation, PartTimes};
 use crate::stats::{Counter, Stage, Stats};
 use crate::volume::pending::PendingRequest;
 use crate::volume::request::{Opener, Refusal};
-use crate::volume::{Decision, Target, Transport, wire};
+use crate::volume::{Decision, ShardMap, Target, Transport, wire};
 
 /// Interval of attempts to attach a volume while the control plane has no leader.
 const OPEN_RETRY: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ pub struct ShardTransport {
 }
 
 impl Transport for ShardTransport {
-    fn map(&self) -> Arc<ClusterMap> {
+    fn map(&self) -> ShardMap {
         self.handle.map()
     }
 
@@ -52,7 +52,7 @@ impl Transport for ShardTransport {
         } else if to.shard != self.identity.shard {
             Event::SendMessage(to.shard, Message::Request(Box::new(request)))
         } else {
-            Event::Request(Box::new(request))
+            Event::Request(request)
         });
     }
 

@@ -55,7 +55,7 @@ impl Shard {
                 self.on_dialled(connection, peer, outbox, &wanted);
             }
             Event::Closed(connection) => self.on_closed(connection),
-            Event::Request(request) => self.on_request(*request),
+            Event::Request(request) => self.on_request(request),
             Event::Send { number, peer, frame } => {
                 if !self.send_to(peer, frame) {
                     self.pending.complete(number, Err(Code::GroupInactive));
@@ -491,7 +491,7 @@ impl Shard {
             return;
         }
         self.map = map.clone();
-        *self.handle.0.map.borrow_mut() = map.clone();
+        *self.handle.0.map.borrow_mut() = Rc::new(map.clone());
         self.follow_peers(&map);
         if map.feature_level >= FeatureLevel::POLICIES {
             self.maybe_accept_clients();

@@ -2,8 +2,7 @@
 //!
 //! `engine` calls it at the end of a turn, and for each completion of a batch.
 
-use std::sync::Arc;
-
+use smallvec::SmallVec;
 use xsan_formats::ids::{GroupId, Seq};
 
 use super::cold::{pages_of_push, previous_of_push, reservation_of_push};
@@ -45,10 +44,10 @@ impl Store {
 
     pub(super) fn on_batch(&mut self, position: u64) {
         // A batch has records of few groups, so searching a list is faster than a map.
-        let mut durable: Vec<(GroupId, Seq)> = Vec::new();
+        let mut durable = SmallVec::<[(GroupId, Seq); 32]>::new();
         let (groups, index, events) = (&mut self.groups, &mut self.index, &mut self.events);
         let (reservations, mut relearned) = (&mut self.reservations, false);
-        let payloads = &mut self.payloads;
+        let (payloads, pool) = (&mut self.payloads, self.pool);
         let (mut relogged, mut ended) = (Vec::new(), false);
         let placing = &mut self.placing;
         let (arrivals, policies, now_ns) = (&mut self.packer.arrivals, &self.policies, self.now_ns);
@@ -64,7 +63,7 @@ impl Store {
                 if seq <= state.acknowledged {
                     state.apply_ready(group, index, reservations, |change, bytes, replaced| {
                         arrivals.on_entry(policies, change, now_ns);
-                        payloads.keep(change, bytes, replaced);
+                        payloads.keep(change, bytes, replaced, pool);
                     });
                 }
                 match durable.iter_mut().rev().find(|(of, _)| *of == group) {
@@ -101,7 +100,7 @@ impl Store {
                     state.acknowledged = state.acknowledged.max(as_of);
                     state.apply_ready(group, index, reservations, |change, bytes, replaced| {
                         arrivals.on_entry(policies, change, now_ns);
-                        payloads.keep(change, bytes, replaced);
+                        payloads.keep(change, bytes, replaced, pool);
                     });
                 }
                 let data = data.as_ref().map(|(position, checksums)| (*position, &checksums[..]));
@@ -122,7 +121,7 @@ impl Store {
                     units: &units,
                 };
                 index.apply(&change);
-                payloads.keep(&change, None, &index.replaced);
+                payloads.keep(&change, None, &index.replaced, pool);
                 if data.is_some() && policies.has_compression() {
                     let fragment = index.get(group, key).and_then(|block| block.fragment(pages.first_unit()));
                     arrivals.note(policies, group, key, fragment.map_or(pages, |(_, cell)| cell), now_ns);
@@ -148,7 +147,7 @@ impl Store {
             self.relog_schedule.look_now();
         }
         relogged.into_iter().for_each(|group| self.end_relog(group));
-        self.events.extend(durable.into_iter().map(|(group, seq)| StoreEvent::Durable { group, seq }));
+        self.events.extend(durable.iter().map(|&(group, seq)| StoreEvent::Durable { group, seq }));
     }
 }
 
@@ -188,7 +187,7 @@ fn place(
             version: *version,
             as_of: *as_of,
             reset_count,
-            data: data.as_ref().map(|data| (data_position, Arc::clone(&data.checksums))),
+            data: data.as_ref().map(|data| (data_position, data.checksums.clone())),
             units: queued.units.clone(),
         },
         Item::Record(Record::Reset { group, last }) => {

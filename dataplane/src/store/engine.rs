@@ -228,7 +228,7 @@ impl Store {
         let payloads = &mut self.payloads;
         state.apply_ready(group, &mut self.index, &mut self.reservations, |change, bytes, replaced| {
             self.packer.arrivals.on_entry(&self.policies, change, self.now_ns);
-            payloads.keep(change, bytes, replaced);
+            payloads.keep(change, bytes, replaced, self.pool);
         });
     }
 

@@ -8,8 +8,8 @@
 //! - Entries are applied in order, and only when they are durable here and acknowledged.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::disk::checkpoint::GroupRow;
 use xsan_formats::ids::{BlockKey, GroupId, Seq, Version};
 use xsan_formats::units::PageRange;
@@ -31,7 +31,7 @@ pub struct Pending {
     pub pages: PageRange,
     pub previous_first: Version,
     pub previous_last: Version,
-    pub checksums: Option<Arc<[u32]>>,
+    pub checksums: Option<Checksums>,
     /// Payload of the entry; `None` for zeroes, or after the store has failed.
     pub bytes: Option<Buffer>,
     /// The capacity units with the payload. Empty when it is in the journal.
@@ -50,7 +50,7 @@ impl Pending {
             pages: entry.pages,
             previous_first: entry.previous_first,
             previous_last: entry.previous_last,
-            checksums: entry.data.as_ref().map(|data| Arc::clone(&data.checksums)),
+            checksums: entry.data.as_ref().map(|data| data.checksums.clone()),
             bytes: entry.data.as_ref().map(|data| data.bytes.clone()),
             units,
             reservation,

@@ -16,8 +16,8 @@
 mod invariants;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::disk::journal::{
     BatchHeader, DATA_PAGES_MAX, DESCRIPTORS_MAX, Descriptor, HeadWriter, Kind, head_bytes,
 };
@@ -29,6 +29,7 @@ use super::cold::{pages_of_push, previous_of_push};
 use super::relog::RelogPlace;
 use super::{Entry, PageData, Record};
 use crate::disk::buffers::{Buffer, BufferPool};
+use crate::io::Parts;
 
 /// Most batches in flight at once.
 pub const BATCHES_MAX: usize = 4;
@@ -61,7 +62,7 @@ pub enum BatchRecord {
         as_of: Seq,
         stub_checksum: u32,
         reset_count: u32,
-        data: Option<(u64, Arc<[u32]>)>,
+        data: Option<(u64, Checksums)>,
         units: Vec<u32>,
     },
     Reset {
@@ -215,7 +216,7 @@ struct Batch {
 #[derive(Debug)]
 pub struct NewBatch {
     pub position: u64,
-    pub parts: Vec<Buffer>,
+    pub parts: Parts,
     pub bytes: usize,
     /// Data bytes of entries and pushes, excluding relogged copies.
     pub data_bytes: usize,
@@ -250,6 +251,8 @@ pub struct Journal {
     queue: VecDeque<Queued>,
     queued_pages: usize,
     in_flight: VecDeque<Batch>,
+    /// The empty lists of complete batches. They keep their memory for later ones.
+    spare: Vec<Vec<BatchRecord>>,
 }
 
 /// State of a journal when the store is opened.
@@ -281,6 +284,7 @@ impl Journal {
             queue: VecDeque::new(),
             queued_pages: 0,
             in_flight: VecDeque::new(),
+            spare: Vec::new(),
         }
     }
 
@@ -403,8 +407,8 @@ impl Journal {
             placed_pages: placed_pages as u32,
         };
         let mut writer = HeadWriter::new(header, &mut head);
-        let mut records = Vec::with_capacity(count);
-        let mut parts = Vec::with_capacity(count + 1);
+        let mut records = self.spare.pop().unwrap_or_default();
+        let mut parts = Parts::with_capacity(count + 1);
         let (mut page, mut placed_page, mut data_bytes) = (0, 0, 0);
         let mut unit_writes = Vec::new();
         for (index, queued) in self.queue.drain(..count).enumerate() {
@@ -444,10 +448,11 @@ impl Journal {
             std::mem::take(&mut batch.records).into_iter().for_each(&mut durable);
         }
         while self.in_flight.front().is_some_and(|batch| batch.left == 0) {
-            let batch = self.in_flight.pop_front().expect("the front batch exists, as checked above");
+            let mut batch = self.in_flight.pop_front().expect("the front batch exists, as checked above");
             assert!(self.durable < batch.end);
             self.durable = batch.end;
-            batch.records.into_iter().for_each(&mut durable);
+            batch.records.drain(..).for_each(&mut durable);
+            self.spare.push(batch.records);
         }
     }
 

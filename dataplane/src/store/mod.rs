@@ -48,8 +48,7 @@ mod upgrade;
 mod usage;
 mod view;
 
-use std::sync::Arc;
-
+use xsan_formats::checksum::Checksums;
 use xsan_formats::cold::Stub;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, Version};
@@ -131,7 +130,7 @@ pub struct Entry {
 #[derive(Clone, Debug)]
 pub struct PageData {
     pub bytes: Buffer,
-    pub checksums: Arc<[u32]>,
+    pub checksums: Checksums,
 }
 
 impl PageData {
@@ -198,7 +197,7 @@ pub enum StoreEvent {
 #[derive(Debug)]
 pub struct ReadPages {
     pub buffer: BufferMut,
-    pub checksums: Arc<[u32]>,
+    pub checksums: Checksums,
 }
 
 #[derive(Debug)]
@@ -206,7 +205,7 @@ pub enum ReadError {
     /// `damaged` lists the pages that the device could not read or that do not match their checksums.
     /// The other pages of the request are in `buffer` and are verified.
     /// `expected` has the right checksum of each page of the request.
-    Damaged { buffer: BufferMut, damaged: Vec<u16>, expected: Arc<[u32]> },
+    Damaged { buffer: BufferMut, damaged: Vec<u16>, expected: Checksums },
     /// The store has failed.
     Failed,
 }

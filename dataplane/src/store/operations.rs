@@ -8,9 +8,9 @@ use xsan_formats::ids::{BlockKey, GroupId};
 
 use super::destage::Unpack;
 use super::unflushed::Unflushed;
-use crate::disk::buffers::{Buffer, BufferMut};
+use crate::disk::buffers::BufferMut;
 use crate::hash::DeterministicMap;
-use crate::io::{DeviceRole, DiskAction};
+use crate::io::{DeviceRole, DiskAction, Parts};
 
 /// The purpose of a device operation in flight.
 #[derive(Debug)]
@@ -86,7 +86,14 @@ impl Operations {
         self.submit(DiskAction::Read { id, device, offset, buffer });
     }
 
-    pub fn write(&mut self, purpose: DeviceOperation, device: DeviceRole, offset: u64, parts: Vec<Buffer>) {
+    pub fn write(
+        &mut self,
+        purpose: DeviceOperation,
+        device: DeviceRole,
+        offset: u64,
+        parts: impl Into<Parts>,
+    ) {
+        let parts = parts.into();
         let is_append = matches!(purpose, DeviceOperation::Batch { .. });
         self.unflushed(device).on_write(parts.iter().map(|part| part.len()).sum(), is_append);
         let id = self.register(purpose);

@@ -15,8 +15,7 @@
 //! A packed unit spans two capacity units only if they are adjacent. So one read fetches it, and its record needs no
 //! second unit. In a fragmented store, some pages at the ends of capacity units stay unused.
 
-use std::sync::Arc;
-
+use xsan_formats::checksum::Checksums;
 use xsan_formats::disk::block_record::Packing;
 use xsan_formats::ids::{BlockKey, GroupId};
 use xsan_formats::mutation::Mutation;
@@ -55,7 +54,7 @@ const RESERVE: Reserve = Reserve::for_resync(CopyReserve::Least);
 struct Candidate {
     unit: u8,
     state: Unit,
-    checksums: Arc<[u32]>,
+    checksums: Checksums,
     pages: Option<Vec<u8>>,
 }
 

@@ -13,8 +13,9 @@
 //! - A copy never makes a page count as damaged. After a wrong copy, the request is read again without copies.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
+use smallvec::SmallVec;
+use xsan_formats::checksum::Checksums;
 use xsan_formats::checksum::ZERO_PAGE;
 use xsan_formats::cold::{FragmentGroup, Stub};
 use xsan_formats::ids::{BlockKey, GroupId, VolumeHandle};
@@ -35,6 +36,7 @@ use crate::io::{DeviceRole, DiskAction, DiskError, DiskOk};
 
 /// Number of retries for a request whose pages moved. After that, the pages count as damaged.
 const ATTEMPTS_MAX: u32 = 16;
+const SPARE_MAX: usize = 256;
 
 /// The receiver of a read's result.
 #[derive(Clone, Copy, Debug)]
@@ -98,11 +100,11 @@ struct Reading {
     pages: PageRange,
     /// `None` while the device fills the buffer, or after a failed read lost it.
     buffer: Option<BufferMut>,
-    places: Vec<Place>,
+    places: SmallVec<[Place; 2]>,
     /// The cold units that have data in the requested pages.
     stubs: Vec<(u8, Stub)>,
-    expected: Arc<[u32]>,
-    segments: Vec<Segment>,
+    expected: Checksums,
+    segments: SmallVec<[Segment; 1]>,
     /// Number of segments whose reads are in flight.
     left: usize,
     damaged: Vec<u16>,
@@ -119,6 +121,9 @@ struct Reading {
 pub struct Reads {
     reads: DeterministicMap<u64, Box<Reading>>,
     next_read: u64,
+    /// Finished reads. They keep their memory for later ones.
+    #[expect(clippy::vec_box, reason = "the boxes are what is kept")]
+    spare: Vec<Box<Reading>>,
     /// Reads that wait for a free buffer.
     stalled: VecDeque<u64>,
     /// Receives a packed unit. Allocated at its first use.
@@ -181,10 +186,10 @@ impl Store {
             key,
             pages,
             buffer: Some(buffer),
-            places: Vec::with_capacity(usize::from(pages.count)),
-            expected: Arc::default(),
+            places: SmallVec::with_capacity(usize::from(pages.count)),
+            expected: Checksums::default(),
             stubs: Vec::new(),
-            segments: Vec::new(),
+            segments: SmallVec::new(),
             left: 0,
             damaged: Vec::new(),
             attempts: 0,
@@ -193,7 +198,14 @@ impl Store {
             uses_copies: matches!(reader, Reader::Client { .. }),
             has_waited: false,
         };
-        self.start_read(number, Box::new(reading));
+        let reading = match self.reads.spare.pop() {
+            Some(mut spare) => {
+                *spare = reading;
+                spare
+            }
+            None => Box::new(reading),
+        };
+        self.start_read(number, reading);
     }
 
     /// Looks up the pages and issues the reads. Without free buffers, the request waits.
@@ -249,7 +261,7 @@ impl Store {
         reading.left = parts.len();
         parts.into_iter().for_each(|(index, part)| self.issue_read(number, &reading, index, part));
         if reading.left == 0 {
-            return self.finish_read(&mut reading);
+            return self.finish_read(reading);
         }
         self.reads.reads.insert(number, reading);
     }
@@ -416,7 +428,7 @@ impl Store {
             reading.attempts += 1;
             self.start_read(number, reading);
         } else {
-            self.finish_read(&mut reading);
+            self.finish_read(reading);
         }
     }
 
@@ -471,12 +483,12 @@ impl Store {
         reading.buffer.is_none()
     }
 
-    fn finish_read(&mut self, reading: &mut Reading) {
+    fn finish_read(&mut self, mut reading: Box<Reading>) {
         let buffer = reading.buffer.take().expect("a finished read has its buffer");
         if self.options.loads.is_some() && matches!(reading.reader, Reader::Client { .. }) {
-            self.count_sources(reading);
+            self.count_sources(&reading);
         }
-        let expected = Arc::clone(&reading.expected);
+        let expected = std::mem::take(&mut reading.expected);
         let result = if reading.damaged.is_empty() {
             Ok(ReadPages { buffer, checksums: expected })
         } else {
@@ -498,6 +510,11 @@ impl Store {
             }
             Reader::Load { number, .. } => self.on_loaded(number, result),
             Reader::Packer => self.on_read_for_packing(result),
+        }
+        // A segment may hold a buffer.
+        reading.segments.clear();
+        if self.reads.spare.len() < SPARE_MAX {
+            self.reads.spare.push(reading);
         }
     }
 

@@ -113,7 +113,10 @@ impl Store {
             blocks: self.index.block_count() as u64,
             failed: self.failed,
             damaged: self.damaged,
-            counters: self.counters,
+            counters: Counters {
+                copied_bytes: self.counters.copied_bytes + self.payloads.copied_bytes,
+                ..self.counters
+            },
         }
     }
 

@@ -43,11 +43,11 @@ use super::moves::MovedBlocks;
 use super::pending::{Answer, Destination, PendingRequest, PendingRequests};
 use super::quotas::Quotas;
 use super::request::{
-    BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, PeerKind, Present, Refusal, Segment,
+    BlockOperation, BlockReply, BlockRequest, Client, Export, Opener, PeerKind, Present, Refusal, Segments,
     Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX,
 };
 use super::routes::Routes;
-use super::split::{self, Address, ZeroPart};
+use super::split::{self, Address, ReadPart, ZeroPart};
 use super::waits::{Wait, Waits};
 use super::writers::Writer;
 use crate::disk::buffers::{Buffer, BufferPool};
@@ -74,9 +74,12 @@ const _: () = assert!(ZEROES_BYTES <= FRAME_DATA_MAX);
 /// The future answer of the control plane to a client that wants a volume.
 pub type Decision<T> = Pin<Box<dyn Future<Output = Result<T, Refusal>>>>;
 
+/// Each request clones the map several times. Without the `Rc`, all shards would contend for one count.
+pub type ShardMap = Rc<Arc<ClusterMap>>;
+
 /// The services that `volume` needs from its shard.
 pub trait Transport {
-    fn map(&self) -> Arc<ClusterMap>;
+    fn map(&self) -> ShardMap;
     /// Sends one operation to a member of a group. The reply completes pending request `number`.
     fn send(&self, number: u64, to: Target, durability: Durability, operation: GroupOperation);
     /// Asks a shard to flush all groups of the pool of which it is primary.
@@ -184,7 +187,7 @@ impl VolumeClient {
         }
     }
 
-    pub fn map(&self) -> Arc<ClusterMap> {
+    pub fn map(&self) -> ShardMap {
         self.transport.map()
     }
 
@@ -488,28 +491,13 @@ impl VolumeClient {
 
     async fn read(&self, context: &Context, offset: u64, length: u64) -> Result<BlockReply, Code> {
         let parts = split::read(context.address, offset, length);
-        let operations = parts.iter().map(|part| GroupOperation::Read { key: part.key, pages: part.pages });
-        let replies = match &parts[..] {
-            [part] => {
-                vec![
-                    self.carry_out_one(context, GroupOperation::Read { key: part.key, pages: part.pages })
-                        .await?,
-                ]
-            }
-            _ => self.carry_out_all(context, operations, PARTS_MAX).await?,
-        };
-        let mut segments = Vec::with_capacity(parts.len());
-        for (part, reply) in parts.iter().zip(replies) {
-            let (skip, length) = (part.skip as usize, part.length as usize);
-            segments.push(match reply {
-                Reply::Data(None) => Segment::Zero(part.length),
-                Reply::Data(Some(data)) if data.bytes.len() == part.pages.bytes() => {
-                    Segment::Data(data.bytes.slice(skip..skip + length))
-                }
-                _ => return Err(Code::FrameInvalid),
-            });
+        if let [part] = &parts[..] {
+            let segment = part.segment(self.carry_out_one(context, part.operation()).await?)?;
+            return Ok(BlockReply::Data(Segments::from_buf([segment])));
         }
-        Ok(BlockReply::Data(segments))
+        let replies = self.carry_out_all(context, parts.iter().map(ReadPart::operation), PARTS_MAX).await?;
+        let segments = parts.iter().zip(replies).map(|(part, reply)| part.segment(reply));
+        segments.collect::<Result<_, _>>().map(BlockReply::Data)
     }
 
     async fn write(

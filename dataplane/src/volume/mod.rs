@@ -28,6 +28,6 @@ mod minimum;
 mod moves;
 mod waits;
 
-pub use client::{Decision, Target, Transport, VolumeClient};
+pub use client::{Decision, ShardMap, Target, Transport, VolumeClient};
 pub use minimum::Accounts;
 pub use moves::{Direction, MovedBlocks, Route};

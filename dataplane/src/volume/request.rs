@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use xsan_common::rates::tenants::Tenant;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{FencingToken, VolumeHandle, VolumeId};
@@ -171,13 +172,15 @@ pub enum BlockContent {
 pub enum BlockReply {
     Done,
     /// The requested bytes, in order.
-    Data(Vec<Segment>),
+    Data(Segments),
     /// Extents in order from the start of the range: length in bytes, and the answer to the question.
     /// They cover the range, unless `extents_max` was reached. Neighbours differ.
     Extents(Vec<(u64, bool)>),
     /// Runs of blocks in order: their count and content. They may end before the volume does.
     Blocks(Vec<(u32, BlockContent)>),
 }
+
+pub type Segments = SmallVec<[Segment; 1]>;
 
 #[derive(Clone, Debug)]
 pub enum Segment {

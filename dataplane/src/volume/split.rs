@@ -5,13 +5,16 @@
 //! All pages between them are written whole, without a copy.
 //! The whole units of a large write are one part, because stores write them straight to their place.
 
+use smallvec::SmallVec;
+use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockIndex, BlockKey, FencingToken, Lineage};
 use xsan_formats::limits::PAGES_PER_WRITE_MAX;
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, UNIT_SIZE};
 
+use super::request::Segment;
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;
-use crate::replication::GroupOperation;
+use crate::replication::{GroupOperation, Reply};
 use crate::store::PageData;
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
@@ -68,9 +71,30 @@ pub struct ReadPart {
     pub length: u32,
 }
 
+impl ReadPart {
+    pub const fn operation(&self) -> GroupOperation {
+        GroupOperation::Read { key: self.key, pages: self.pages }
+    }
+
+    /// The requested bytes of the reply.
+    ///
+    /// # Errors
+    /// `FrameInvalid`: it is no reply to this part.
+    pub fn segment(&self, reply: Reply) -> Result<Segment, Code> {
+        let (skip, length) = (self.skip as usize, self.length as usize);
+        match reply {
+            Reply::Data(None) => Ok(Segment::Zero(self.length)),
+            Reply::Data(Some(PageData { bytes, .. })) if bytes.len() == self.pages.bytes() => {
+                Ok(Segment::Data(bytes.into_slice(skip..skip + length)))
+            }
+            _ => Err(Code::FrameInvalid),
+        }
+    }
+}
+
 /// Splits a read of at most `FRAME_DATA_MAX` bytes.
-pub fn read(address: Address, offset: u64, length: u64) -> Vec<ReadPart> {
-    let mut parts = Vec::with_capacity(2);
+pub fn read(address: Address, offset: u64, length: u64) -> SmallVec<[ReadPart; 1]> {
+    let mut parts = SmallVec::new();
     // The bytes may start inside a page, so a part has one page less than the largest range.
     let span_max = (PAGES_PER_WRITE_MAX as u64 - u64::from(!offset.is_multiple_of(PAGE))) * PAGE;
     spans(offset, length, span_max, |start, count| {
@@ -131,9 +155,9 @@ pub fn cover(address: Address, offset: u64, length: u64) -> Vec<CoverPart> {
 ///
 /// # Panics
 /// The address of `data` and `offset` differ modulo the page size, which is a bug of the gateway.
-pub fn write(address: Address, offset: u64, data: &Buffer, fua: bool) -> Vec<GroupOperation> {
+pub fn write(address: Address, offset: u64, data: &Buffer, fua: bool) -> SmallVec<[GroupOperation; 1]> {
     assert!(data.as_ptr() as u64 % PAGE == offset % PAGE, "write data is aligned like its offset");
-    let mut parts = Vec::with_capacity(1);
+    let mut parts = SmallVec::new();
     let mut taken = 0usize;
     let length = data.len() as u64;
     // Parts begin on page boundaries, so only the ends of the request can be partial pages.

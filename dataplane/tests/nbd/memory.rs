@@ -161,7 +161,9 @@ impl MemoryVolumes {
             volume.shared.fua_bytes.fetch_add(if fua { length } else { 0 }, Ordering::Relaxed);
         }
         match &request.operation {
-            BlockOperation::Read => return Ok(BlockReply::Data(self.read(volume, offset, length).await)),
+            BlockOperation::Read => {
+                return Ok(BlockReply::Data(self.read(volume, offset, length).await.into()));
+            }
             BlockOperation::Write { data, .. } => {
                 assert_eq!(data.len() as u64, length);
                 assert_eq!(data.as_ptr() as u64 % 4096, offset % 4096, "whole pages are aligned");

@@ -4,7 +4,10 @@ use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use xsan_formats::disk::superblock::Extent;
 
+use smallvec::smallvec;
+
 use super::*;
+use crate::disk::buffers::Buffer;
 use crate::disk::cipher::{self, Cipher};
 use crate::disk::device::{DeviceOptions, FileDevice};
 use crate::disk::driver::Driver;
@@ -137,7 +140,10 @@ fn devices_match_a_model(driver: Driver) {
                         at += pages;
                     }
                     expected.insert(id, (device, Vec::new()));
-                    ring.submit(device, DiskAction::Write { id, device: CAPACITY, offset, parts });
+                    ring.submit(
+                        device,
+                        DiskAction::Write { id, device: CAPACITY, offset, parts: parts.into() },
+                    );
                 }
             }
         }
@@ -181,7 +187,9 @@ fn a_write_with_more_parts_than_one_call_accepts_is_complete(driver: Driver) {
     let mut parts: Vec<Buffer> = (0..pages).map(|index| filled(pool, 1, index as u8)).collect();
     // The parts go from the end of the arena to its start, so no two of them are joined.
     parts.reverse();
-    run(&mut ring, 0, DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts }).result.unwrap();
+    run(&mut ring, 0, DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: parts.into() })
+        .result
+        .unwrap();
     assert_eq!((ring.counters().writes, ring.counters().written_bytes), (1, (pages * PAGE_SIZE) as u64));
     let mut all = vec![0; pages * PAGE_SIZE];
     device.read_at(0, &mut all).unwrap();
@@ -195,7 +203,7 @@ fn a_partial_transfer_continues_with_the_rest(driver: Driver) {
     let pool = BufferPool::anonymous(16 << 20);
     let mut ring = ring_of(driver, &bench.devices, pool, 8);
     let parts = vec![filled(pool, 2, 7), filled(pool, 1, 8), filled(pool, 3, 9)];
-    ring.submit(0, DiskAction::Write { id: 5, device: CAPACITY, offset: 0, parts });
+    ring.submit(0, DiskAction::Write { id: 5, device: CAPACITY, offset: 0, parts: parts.into() });
     // The test plays the kernel: it takes the entry and moves three of the six pages.
     let index = ring.slots[0].backlog.pop_front().unwrap();
     assert!(ring.on_result(index, 3 * PAGE_SIZE as i32).is_none());
@@ -218,7 +226,7 @@ fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
     for result in [0, 512, -libc::ENOSPC] {
         ring.submit(
             0,
-            DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: vec![filled(pool, 1, 1)] },
+            DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: smallvec![filled(pool, 1, 1)] },
         );
         let index = ring.slots[0].backlog.pop_front().unwrap();
         let completion = ring.on_result(index, result).unwrap().completion;
@@ -262,7 +270,12 @@ fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
             let offset = (id % DEVICE_PAGES as u64) * PAGE_SIZE as u64;
             ring.submit(
                 0,
-                DiskAction::Write { id, device: CAPACITY, offset, parts: vec![filled(pool, 1, id as u8)] },
+                DiskAction::Write {
+                    id,
+                    device: CAPACITY,
+                    offset,
+                    parts: smallvec![filled(pool, 1, id as u8)],
+                },
             );
             ring.flush_submissions();
             while out.is_empty() {
@@ -310,8 +323,12 @@ fn a_retired_slot_is_free_when_its_operations_have_completed(driver: Driver) {
     let (bench, pool) = (bench(1), BufferPool::anonymous(16 << 20));
     let page = |number| Extent { offset: number * PAGE_SIZE as u64, bytes: PAGE_SIZE as u64 };
     let region = |number| Region::new(bench.devices[0].file(), page(number));
-    let write =
-        |value| DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: vec![filled(pool, 1, value)] };
+    let write = |value| DiskAction::Write {
+        id: 1,
+        device: CAPACITY,
+        offset: 0,
+        parts: smallvec![filled(pool, 1, value)],
+    };
     let mut ring = ring_of(driver, &[region(1)], pool, 8);
     ring.submit(0, write(7));
     ring.retire(0);

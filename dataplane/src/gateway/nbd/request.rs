@@ -1,6 +1,6 @@
 //! Carries out one request of a connection on its volume, and adds the reply to the outbox.
 //!
-//! `session` receives the request, admits its pieces and starts a task here for each piece.
+//! `session` receives the request, admits its pieces and starts each of them here, in a slot of the runtime.
 //! The last piece that ends sends the reply. A read with structured replies sends one chunk for each piece.
 //!
 //! Knows `volume::request` and `wire`, not the socket.
@@ -20,7 +20,7 @@ use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::outbox::push_plain;
 use crate::gateway::pieces::{self, Piece};
-use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Volumes};
+use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Segments, Volumes};
 
 /// Longest range that one block status request examines. The client asks again for the rest.
 const BLOCK_STATUS_BYTES_MAX: u64 = 256 << 20;
@@ -31,24 +31,30 @@ const EXTENTS_MAX: usize = 4096;
 pub(super) const BLOCK_STATUS_HELD_BYTES: usize = BLOCK_STATUS_BYTES_MAX as usize / PAGE_SIZE;
 const _: () = assert!(EXTENTS_MAX * 8 < BLOCK_STATUS_HELD_BYTES);
 
-/// Counts the unfinished pieces of one request.
-pub(super) struct Progress {
+/// Counts the unfinished pieces of one request. A request with one piece has nothing to count.
+#[derive(Clone)]
+pub(super) struct Progress(Option<Rc<Unfinished>>);
+
+struct Unfinished {
     left: Cell<usize>,
-    /// The first failure.
-    error: Cell<Option<Failure>>,
+    first_failure: Cell<Option<Failure>>,
 }
 
 impl Progress {
-    pub fn new(pieces: usize) -> Rc<Self> {
+    pub fn new(pieces: usize) -> Self {
         assert!(pieces > 0);
-        Rc::new(Self { left: Cell::new(pieces), error: Cell::new(None) })
+        Self(
+            (pieces > 1)
+                .then(|| Rc::new(Unfinished { left: Cell::new(pieces), first_failure: Cell::new(None) })),
+        )
     }
 
-    /// Records the end of one piece. Returns whether it was the last one.
-    fn finish_piece(&self, error: Option<Failure>) -> bool {
-        self.error.set(self.error.get().or(error));
-        self.left.set(self.left.get() - 1);
-        self.left.get() == 0
+    /// Records the end of one piece. After the last one, it returns the first failure of any.
+    fn finish_piece(&self, error: Option<Failure>) -> Option<Option<Failure>> {
+        let Some(Unfinished { left, first_failure: first }) = self.0.as_deref() else { return Some(error) };
+        first.set(first.get().or(error));
+        left.set(left.get() - 1);
+        (left.get() == 0).then(|| first.get())
     }
 }
 
@@ -56,14 +62,14 @@ impl Progress {
 pub(super) struct Assembly {
     /// The first failure.
     error: Cell<Option<Failure>>,
-    pieces: RefCell<Vec<Vec<Segment>>>,
+    pieces: RefCell<Vec<Segments>>,
     /// Covers the buffers of all pieces.
     permit: Permit,
 }
 
 impl Assembly {
     pub fn new(pieces: usize, permit: Permit) -> Rc<Self> {
-        Rc::new(Self { error: Cell::new(None), pieces: RefCell::new(vec![Vec::new(); pieces]), permit })
+        Rc::new(Self { error: Cell::new(None), pieces: RefCell::new(vec![Segments::new(); pieces]), permit })
     }
 }
 
@@ -146,7 +152,7 @@ impl<V: Volumes> Context<V> {
         range: (u64, u64),
         operation: BlockOperation,
         mut permit: Permit,
-        progress: Rc<Progress>,
+        progress: Progress,
     ) {
         let error = match self.submit(range, operation, true).await {
             Ok(BlockReply::Done) => None,
@@ -154,14 +160,14 @@ impl<V: Volumes> Context<V> {
             Err(error) => Some(error),
         };
         permit.release_slots();
-        if progress.finish_piece(error) {
-            let error = progress.error.get().map(|failure| failure.errno);
+        if let Some(first) = progress.finish_piece(error) {
+            let error = first.map(|failure| failure.errno);
             self.counters.failed_requests.fetch_add(u64::from(error.is_some()), Ordering::Relaxed);
             self.outbox.push([permit], |out| out.push_head(&wire::simple_reply(cookie, error)));
         }
     }
 
-    async fn read(&self, piece: Piece, permit: &Permit) -> Result<Vec<Segment>, Failure> {
+    async fn read(&self, piece: Piece, permit: &Permit) -> Result<Segments, Failure> {
         let range = (piece.offset, piece.length as u64);
         match self.submit(range, BlockOperation::Read, false).await? {
             BlockReply::Data(mut segments) => {
@@ -176,16 +182,11 @@ impl<V: Volumes> Context<V> {
     }
 
     /// Reads one piece and replies with chunks of its own.
-    pub async fn read_chunk(
-        self: Rc<Self>,
-        cookie: u64,
-        piece: Piece,
-        permit: Permit,
-        progress: Rc<Progress>,
-    ) {
+    pub async fn read_chunk(self: Rc<Self>, cookie: u64, piece: Piece, permit: Permit, progress: Progress) {
         let result = self.read(piece, &permit).await;
-        let done = progress.finish_piece(result.as_ref().err().copied());
-        if done && progress.error.get().is_some() {
+        let end = progress.finish_piece(result.as_ref().err().copied());
+        let done = end.is_some();
+        if end.flatten().is_some() {
             self.counters.failed_requests.fetch_add(1, Ordering::Relaxed);
         }
         self.outbox.push([permit], |out| match result {
@@ -207,11 +208,25 @@ impl<V: Volumes> Context<V> {
         assembly.pieces.borrow_mut()[index] = result.unwrap_or_default();
         assembly.error.set(assembly.error.get().or(error));
         let Some(Assembly { error, pieces, permit }) = Rc::into_inner(assembly) else { return };
-        let pieces = pieces.into_inner();
-        if let Some(error) = error.get() {
-            drop(pieces);
-            return self.refuse(&request, error, permit);
-        }
+        self.reply_with_run(&request, error.get().map_or(Ok(pieces.into_inner()), Err), permit);
+    }
+
+    /// Like `read_part`, for a read that has only one piece.
+    pub async fn read_whole(self: Rc<Self>, request: Request, piece: Piece, permit: Permit) {
+        let result = self.read(piece, &permit).await;
+        self.reply_with_run(&request, result.map(|segments| [segments]), permit);
+    }
+
+    fn reply_with_run(
+        &self,
+        request: &Request,
+        pieces: Result<impl IntoIterator<Item = Segments>, Failure>,
+        permit: Permit,
+    ) {
+        let pieces = match pieces {
+            Ok(pieces) => pieces,
+            Err(error) => return self.refuse(request, error, permit),
+        };
         self.outbox.push([permit], |out| {
             if self.agreed.structured {
                 let length = request.length as usize;
@@ -272,7 +287,7 @@ fn segment_bytes(segment: &Segment) -> usize {
 }
 
 /// Adds data as chunks and zeroes as holes, starting at `offset`. With `done`, the last chunk ends the reply.
-fn push_chunks(gather: &mut Gather, cookie: u64, mut offset: u64, segments: Vec<Segment>, done: bool) {
+fn push_chunks(gather: &mut Gather, cookie: u64, mut offset: u64, segments: Segments, done: bool) {
     let mut segments = segments.into_iter().peekable();
     while let Some(segment) = segments.next() {
         match segment {

@@ -35,7 +35,7 @@ use super::rules::{self, ASSEMBLED_BYTES_MAX, Agreed, Command, SKIPPED_BYTES_MAX
 use super::wire::{self, Errno, Request, command};
 use super::{Closed, Gateway};
 use crate::disk::os;
-use crate::disk::runtime::spawn;
+use crate::disk::runtime::{spawn, start};
 use crate::gateway::budget::{Budget, Slots};
 use crate::gateway::limits::Throttle;
 use crate::gateway::outbox::Outbox;
@@ -345,7 +345,9 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         let permit = self.context.budget.admit(Slots::NONE).await;
         let (offset, length) = (request.offset, u64::from(request.length));
         let progress = Progress::new(1);
-        spawn(Rc::clone(&self.context).change(request.cookie, (offset, length), operation, permit, progress));
+        start(|| {
+            Rc::clone(&self.context).change(request.cookie, (offset, length), operation, permit, progress)
+        });
         Ok(())
     }
 
@@ -358,9 +360,9 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         for range in pieces {
             let permit = self.context.budget.admit(Slots::new(ZEROES_PARTS_MAX, ZEROES_BYTES)).await;
             let operation = BlockOperation::WriteZeroes { fua, no_hole: true };
-            let progress = Rc::clone(&progress);
-            let context = Rc::clone(&self.context);
-            spawn(context.change(request.cookie, range, operation, permit, progress));
+            start(|| {
+                Rc::clone(&self.context).change(request.cookie, range, operation, permit, progress.clone())
+            });
         }
         Ok(())
     }
@@ -378,13 +380,15 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             self.context.payload_awaited.set(false);
             self.context.payloads.set(self.context.payloads.get() + 1);
             let operation = BlockOperation::Write { data: buffer.freeze_from(begin), fua };
-            spawn(Rc::clone(&self.context).change(
-                request.cookie,
-                (offset, length as u64),
-                operation,
-                permit,
-                Rc::clone(&progress),
-            ));
+            start(|| {
+                Rc::clone(&self.context).change(
+                    request.cookie,
+                    (offset, length as u64),
+                    operation,
+                    permit,
+                    progress.clone(),
+                )
+            });
         }
         let counters = &self.context.counters;
         counters.written_bytes.fetch_add(u64::from(request.length), Ordering::Relaxed);
@@ -405,8 +409,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             let progress = Progress::new(count);
             for piece in pieces {
                 let permit = context.budget.admit(slots(piece)).await;
-                let progress = Rc::clone(&progress);
-                spawn(Rc::clone(context).read_chunk(request.cookie, piece, permit, progress));
+                start(|| Rc::clone(context).read_chunk(request.cookie, piece, permit, progress.clone()));
             }
             return Ok(());
         }
@@ -414,9 +417,13 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         // Two reads that each held some buffers while waiting for more could block each other.
         let largest = pieces.clone().map(placed_bytes).max().expect("a read has pieces");
         let permit = context.budget.admit(Slots::new(count, largest)).await;
+        if let Some(piece) = pieces.clone().next().filter(|_| count == 1) {
+            start(|| Rc::clone(context).read_whole(*request, piece, permit));
+            return Ok(());
+        }
         let owners = std::iter::repeat_n(Assembly::new(count, permit), count);
         for ((index, piece), assembly) in pieces.enumerate().zip(owners) {
-            spawn(Rc::clone(context).read_part(*request, piece, index, assembly));
+            start(|| Rc::clone(context).read_part(*request, piece, index, assembly));
         }
         Ok(())
     }

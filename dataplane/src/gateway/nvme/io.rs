@@ -24,7 +24,9 @@ use super::wire::{Command, SECTOR_SHIFT, Status, TRANSFER_MAX, number};
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::gateway::budget::{Budget, Permit, Slots};
 use crate::gateway::limits::Throttle;
-use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Client, Peer, PeerKind, Volumes};
+use crate::volume::request::{
+    BlockOperation, BlockReply, BlockRequest, Client, Peer, PeerKind, Segments, Volumes,
+};
 
 const FLUSH: u8 = 0x00;
 const WRITE: u8 = 0x01;
@@ -356,7 +358,7 @@ impl Queue {
         }
         let permit = permit
             .insert(used.budget.admit(Slots::new(1, (offset % PAGE_SIZE as u64) as usize + length)).await);
-        let mut all = Vec::new();
+        let mut all = Segments::new();
         for (at, length) in parts(offset, length) {
             match self.submit(used, path, (offset + at as u64, length as u64), BlockOperation::Read).await? {
                 BlockReply::Data(segments) if all.is_empty() => all = segments,

@@ -27,7 +27,7 @@ use super::io::{Payload, Used};
 use super::wire::{self, Body, Command, Fatal, Format, Pdu, Status, Transfer};
 use crate::disk::buffers::BufferMut;
 use crate::disk::os;
-use crate::disk::runtime::spawn;
+use crate::disk::runtime::{spawn, start};
 use crate::gateway::accept;
 use crate::gateway::budget::{Budget, Permit, Slots};
 use crate::gateway::outbox::{Outbox, push_plain};
@@ -35,7 +35,7 @@ use crate::hash::DeterministicMap;
 use crate::net::notify::Notify;
 use crate::net::receive::{ReceiveError, Receiver};
 use crate::net::stream::{self, Reader};
-use crate::volume::request::{NVME_TIMEOUT, Segment};
+use crate::volume::request::{NVME_TIMEOUT, Segment, Segments};
 
 /// Commands are counted by the period in which they began. One that outlasts `STALL_PERIODS` ends its controller.
 const STALL_PERIOD: Duration = Duration::from_secs(5);
@@ -228,7 +228,7 @@ impl Session {
             let data = self.receiver.payload(buffer, begin).await?.freeze_from(begin);
             let payload = self.end_data(&data).await?.then_some(Payload::Placed(permit, data));
             drop(begun);
-            spawn(queue.carry_out(command, payload.ok_or(Status::DATA_DAMAGED)));
+            start(|| queue.carry_out(command, payload.ok_or(Status::DATA_DAMAGED)));
             return Ok(());
         }
         let data = self.receiver.bytes(capsule_bytes).await?;
@@ -242,7 +242,7 @@ impl Session {
             Transfer::ToHost(length) => Payload::Room(length),
             Transfer::None => Payload::Room(0),
         });
-        spawn(queue.carry_out(command, payload));
+        start(|| queue.carry_out(command, payload));
         Ok(())
     }
 
@@ -420,7 +420,7 @@ pub(super) enum Data {
     None,
     /// A page of an admin command or report. It is cut or filled up to the host's room only once it has a permit.
     Page(Vec<u8>, usize),
-    Segments(Vec<Segment>),
+    Segments(Segments),
 }
 
 impl Data {

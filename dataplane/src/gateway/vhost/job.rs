@@ -5,23 +5,23 @@
 //!
 //! The queue's task waits for the volume's limits and for buffers, so it takes no further requests meanwhile.
 //! That also bounds the buffers of a request of any length.
-//! Each piece of a long request then has a task of its own. The last one that ends answers the guest.
+//! Each piece then runs in a slot of the runtime. The last one that ends answers the guest.
 
+use std::borrow::Borrow;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use vm_memory::Bytes;
 use xsan_formats::error::Code;
 use xsan_formats::map::Limits;
 use xsan_formats::units::PAGE_SIZE;
 
 use super::device::Opened;
-use super::memory::Memory;
+use super::memory::{self, Memory};
 use super::queue::Queue;
 use super::request::{ID_BYTES, Operation, Range, Request, Status};
-use crate::disk::runtime::spawn;
+use crate::disk::runtime::start;
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::pieces::{self, Piece};
 use crate::volume::request::{
@@ -37,6 +37,13 @@ enum Failure {
     Status(Status),
     /// The queue stops or the connection ends. The request is repeated afterwards.
     Repeated,
+}
+
+/// A piece that has its permit, and the data of a write.
+struct Admitted {
+    range: (u64, u64),
+    operation: BlockOperation,
+    permit: Permit,
 }
 
 pub struct Job<V: Volumes> {
@@ -62,7 +69,7 @@ impl<V: Volumes> Job<V> {
     ) -> bool {
         let counters = &queue.device.counters;
         counters.requests.fetch_add(1, Ordering::Relaxed);
-        let job = Rc::new(Self {
+        let job = Self {
             queue,
             opened,
             memory,
@@ -71,14 +78,31 @@ impl<V: Volumes> Job<V> {
             left: Cell::new(1),
             status: Cell::new(Status::Ok),
             is_repeated: Cell::new(false),
-        });
-        let result = job.begin().await;
-        let does_io = job.left.get() > 1;
-        job.finish_piece(result);
-        does_io
+        };
+        let only = match job.check().await.map(|()| job.only_piece()) {
+            Ok(Some(piece)) => job.admit(piece).await,
+            Err(failure) => Err(failure),
+            Ok(None) => {
+                let job = Rc::new(job);
+                let result = job.start_pieces().await;
+                let does_io = job.left.get() > 1;
+                job.finish_piece(result);
+                return does_io;
+            }
+        };
+        match only {
+            // The common request shares its job with no other piece.
+            Ok(piece) => start(|| Self::run(job, piece)),
+            Err(failure) => {
+                job.finish_piece(Err(failure));
+                return false;
+            }
+        }
+        true
     }
 
-    async fn begin(self: &Rc<Self>) -> Result<(), Failure> {
+    /// Refuses an invalid request, and waits for the limits of the volume.
+    async fn check(&self) -> Result<(), Failure> {
         let operation = self.request.operation.as_ref().map_err(|status| Failure::Status(*status))?;
         let device = &self.queue.device;
         let export = &self.opened.attachment.export;
@@ -91,9 +115,25 @@ impl<V: Volumes> Job<V> {
         {
             self.wait_for_limits(operation).await;
         }
-        match operation {
-            Operation::Read { offset } => self.read(*offset).await?,
-            Operation::Write { offset } => self.write(*offset).await?,
+        Ok(())
+    }
+
+    /// The piece of a read or write that has only one.
+    fn only_piece(&self) -> Option<Piece> {
+        let Ok(Operation::Read { offset } | Operation::Write { offset }) = self.request.operation else {
+            return None;
+        };
+        self.pieces(offset).next().filter(|piece| piece.length as u64 == self.request.data.bytes)
+    }
+
+    async fn start_pieces(self: &Rc<Self>) -> Result<(), Failure> {
+        let export = &self.opened.attachment.export;
+        match self.request.operation.as_ref().expect("`check` refuses an invalid request") {
+            Operation::Read { offset } | Operation::Write { offset } => {
+                for piece in self.pieces(*offset) {
+                    self.start_piece(self.admit(piece).await?);
+                }
+            }
             Operation::Flush => self.change((0, 0), BlockOperation::Flush, Slots::NONE).await,
             Operation::Identify => {
                 let mut id = [0; ID_BYTES];
@@ -145,21 +185,53 @@ impl<V: Volumes> Job<V> {
         pieces::pieces(offset, length)
     }
 
-    async fn read(self: &Rc<Self>, start: u64) -> Result<(), Failure> {
-        let device = &self.queue.device;
-        device.counters.read_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
-        for piece in self.pieces(start) {
-            self.check_going()?;
-            let held = (piece.offset % PAGE_SIZE as u64) as usize + piece.length;
-            let permit = device.budget.admit(Slots::new(1, held)).await;
-            let job = self.add_piece();
-            spawn(async move {
-                let result = job.read_piece(piece, piece.offset - start).await;
-                drop(permit);
-                job.finish_piece(result);
-            });
+    /// The offset in the request's data of the piece at `offset` of the volume.
+    fn place_in_data(&self, offset: u64) -> u64 {
+        match self.request.operation {
+            Ok(Operation::Read { offset: first } | Operation::Write { offset: first }) => offset - first,
+            _ => unreachable!("only reads and writes have data"),
         }
-        Ok(())
+    }
+
+    /// Waits for room for a piece of a read or write, and copies the data of a write.
+    async fn admit(&self, piece: Piece) -> Result<Admitted, Failure> {
+        self.check_going()?;
+        let (device, range) = (&self.queue.device, (piece.offset, piece.length as u64));
+        let begin = (piece.offset % PAGE_SIZE as u64) as usize;
+        let permit = device.budget.admit(Slots::new(1, begin + piece.length)).await;
+        if !self.request.writes() {
+            device.counters.read_bytes.fetch_add(range.1, Ordering::Relaxed);
+            return Ok(Admitted { range, operation: BlockOperation::Read, permit });
+        }
+        device.counters.written_bytes.fetch_add(range.1, Ordering::Relaxed);
+        device.counters.copied_bytes.fetch_add(range.1, Ordering::Relaxed);
+        let mut buffer = permit.buffer(begin + piece.length).await;
+        let copied =
+            self.request.data.read(self.memory.map(), self.place_in_data(piece.offset), &mut buffer[begin..]);
+        copied.map_err(|_| Failure::Status(Status::IoError))?;
+        if self.memory.is_lost() {
+            // The copy may contain zeroes instead of the guest's data.
+            device.hang_up();
+            return Err(Failure::Repeated);
+        }
+        let operation =
+            BlockOperation::Write { data: buffer.freeze_from(begin), fua: self.queue.is_write_through };
+        Ok(Admitted { range, operation, permit })
+    }
+
+    fn start_piece(self: &Rc<Self>, piece: Admitted) {
+        self.left.set(self.left.get() + 1);
+        start(|| Self::run(Rc::clone(self), piece));
+    }
+
+    async fn run(job: impl Borrow<Self>, piece: Admitted) {
+        let job: &Self = job.borrow();
+        let result = match job.submit(piece.range, piece.operation).await {
+            Ok(BlockReply::Data(segments)) => job.copy_to_guest(&segments, job.place_in_data(piece.range.0)),
+            other => other.map(drop),
+        };
+        drop(piece.permit);
+        job.finish_piece(result);
     }
 
     /// Ends a long request early, if it has failed or is cancelled.
@@ -172,11 +244,7 @@ impl<V: Volumes> Job<V> {
     }
 
     /// - `at`: offset in the request's data.
-    async fn read_piece(&self, piece: Piece, mut at: u64) -> Result<(), Failure> {
-        let range = (piece.offset, piece.length as u64);
-        let BlockReply::Data(segments) = self.submit(range, BlockOperation::Read).await? else {
-            panic!("a read is answered with Data")
-        };
+    fn copy_to_guest(&self, segments: &[Segment], mut at: u64) -> Result<(), Failure> {
         if self.queue.device.has_ended() {
             // The guest may have reset the disk and reused this memory.
             return Err(Failure::Repeated);
@@ -188,9 +256,9 @@ impl<V: Volumes> Job<V> {
         };
         for segment in segments {
             match segment {
-                Segment::Data(buffer) => write(&buffer)?,
+                Segment::Data(buffer) => write(buffer)?,
                 Segment::Zero(bytes) => {
-                    let mut left = bytes as usize;
+                    let mut left = *bytes as usize;
                     while left > 0 {
                         let count = left.min(ZEROES.len());
                         write(&ZEROES[..count])?;
@@ -198,30 +266,6 @@ impl<V: Volumes> Job<V> {
                     }
                 }
             }
-        }
-        Ok(())
-    }
-
-    async fn write(self: &Rc<Self>, start: u64) -> Result<(), Failure> {
-        let device = &self.queue.device;
-        device.counters.written_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
-        device.counters.copied_bytes.fetch_add(self.request.data.bytes, Ordering::Relaxed);
-        for piece in self.pieces(start) {
-            self.check_going()?;
-            let begin = (piece.offset % PAGE_SIZE as u64) as usize;
-            let permit = device.budget.admit(Slots::new(1, begin + piece.length)).await;
-            let mut buffer = permit.buffer(begin + piece.length).await;
-            let copied =
-                self.request.data.read(self.memory.map(), piece.offset - start, &mut buffer[begin..]);
-            copied.map_err(|_| Failure::Status(Status::IoError))?;
-            if self.memory.is_lost() {
-                // The copy may contain zeroes instead of the guest's data.
-                device.hang_up();
-                return Err(Failure::Repeated);
-            }
-            let operation =
-                BlockOperation::Write { data: buffer.freeze_from(begin), fua: self.queue.is_write_through };
-            self.start_change((piece.offset, piece.length as u64), operation, permit);
         }
         Ok(())
     }
@@ -241,16 +285,7 @@ impl<V: Volumes> Job<V> {
     /// Waits for room, and starts a piece whose reply carries no data.
     async fn change(self: &Rc<Self>, range: (u64, u64), operation: BlockOperation, slots: Slots) {
         let permit = self.queue.device.budget.admit(slots).await;
-        self.start_change(range, operation, permit);
-    }
-
-    fn start_change(self: &Rc<Self>, range: (u64, u64), operation: BlockOperation, permit: Permit) {
-        let job = self.add_piece();
-        spawn(async move {
-            let result = job.submit(range, operation).await.map(drop);
-            drop(permit);
-            job.finish_piece(result);
-        });
+        self.start_piece(Admitted { range, operation, permit });
     }
 
     async fn submit(
@@ -290,11 +325,6 @@ impl<V: Volumes> Job<V> {
         })
     }
 
-    fn add_piece(self: &Rc<Self>) -> Rc<Self> {
-        self.left.set(self.left.get() + 1);
-        Rc::clone(self)
-    }
-
     fn finish_piece(&self, result: Result<(), Failure>) {
         match result {
             Ok(()) => {}
@@ -320,7 +350,7 @@ impl<V: Volumes> Job<V> {
             _ => 0,
         };
         // Without its status, the request counts as failed.
-        let stored = map.write_obj(status.byte(), self.request.status_at);
+        let stored = memory::write(map, self.request.status_at, &[status.byte()]);
         self.queue.answer(map, self.head, stored.map_or(0, |()| written + 1));
     }
 }

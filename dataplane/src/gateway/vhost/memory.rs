@@ -15,8 +15,8 @@ use vhost::vhost_user::message::VhostUserMemoryRegion;
 use vm_memory::bitmap::Bitmap;
 use vm_memory::mmap::MmapRegionBuilder;
 use vm_memory::{
-    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
-    MmapRegion,
+    Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap,
+    GuestMemoryRegion, GuestRegionMmap, MmapRegion,
 };
 
 use super::dirty::{DirtyLog, DirtyPages};
@@ -84,6 +84,34 @@ pub fn map<B: Bitmap>(
     }
     let guard = Guard::new(region.as_ptr() as usize, size).ok_or(MemoryError::TooManyMappings)?;
     Ok((guard, region))
+}
+
+/// Copies bytes from the guest. They nearly always lie in one region, which is much faster than the general way.
+#[inline]
+pub fn read<M: GuestMemoryBackend>(
+    memory: &M,
+    from: GuestAddress,
+    into: &mut [u8],
+) -> Result<(), GuestMemoryError> {
+    match memory.get_slice(from, into.len()) {
+        Ok(slice) => _ = slice.copy_to(into),
+        Err(_) => memory.read_slice(into, from)?,
+    }
+    Ok(())
+}
+
+/// Like `read`, to the guest.
+#[inline]
+pub fn write<M: GuestMemoryBackend>(
+    memory: &M,
+    to: GuestAddress,
+    from: &[u8],
+) -> Result<(), GuestMemoryError> {
+    match memory.get_slice(to, from.len()) {
+        Ok(slice) => slice.copy_from(from),
+        Err(_) => memory.write_slice(from, to)?,
+    }
+    Ok(())
 }
 
 /// All memory of one guest.

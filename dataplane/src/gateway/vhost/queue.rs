@@ -2,7 +2,7 @@
 //!
 //! One task takes requests until the ring is empty, then waits for the guest's signal.
 //! On a shard that polls, it first watches the ring for a while.
-//! `job` carries out each request in tasks of its own.
+//! `job` carries out each request.
 //! Answers that are ready in one turn of the event loop share a signal, because the signalling task runs last.
 //!
 //! Invariants
@@ -82,6 +82,8 @@ pub struct Queue<V: Volumes> {
     memory: RefCell<Arc<Memory>>,
     inflight: Option<QueueInflight>,
     unanswered: RefCell<Unanswered>,
+    /// The requests that the last look at the available ring has shown, and that are not taken.
+    offered: Cell<u16>,
     pub is_write_through: bool,
     /// Cancels the requests of this queue.
     pub client: Client,
@@ -129,6 +131,7 @@ impl<V: Volumes> Queue<V> {
             memory: RefCell::new(memory),
             inflight,
             unanswered: RefCell::new(unanswered),
+            offered: Cell::new(0),
             is_write_through: setup.is_write_through,
             client,
             call: RefCell::default(),
@@ -248,13 +251,17 @@ impl<V: Volumes> Queue<V> {
     fn next_request(&self) -> Result<Option<u16>, QueueError> {
         let (mut ring, memory) = (self.ring.borrow_mut(), self.memory.borrow());
         let next = ring.next_avail();
-        let waiting = ring.avail_idx(memory.map(), Ordering::Acquire)? - Wrapping(next);
-        if waiting.0 == 0 {
-            return Ok(None);
+        if self.offered.get() == 0 {
+            let waiting = ring.avail_idx(memory.map(), Ordering::Acquire)? - Wrapping(next);
+            if waiting.0 == 0 {
+                return Ok(None);
+            }
+            if waiting.0 > ring.size() {
+                return Err(QueueError::TooManyRequests);
+            }
+            self.offered.set(waiting.0);
         }
-        if waiting.0 > ring.size() {
-            return Err(QueueError::TooManyRequests);
-        }
+        self.offered.set(self.offered.get() - 1);
         let entry = self.unanswered.borrow().entry(next);
         let head = memory.map().load(entry, Ordering::Acquire).map(u16::from_le);
         let head = head.map_err(|_| QueueError::Outside)?;

@@ -11,15 +11,17 @@
 //!
 //! Source: Virtual I/O Device (VIRTIO) 1.2, "Split Virtqueues" and "Block Device".
 
+use smallvec::SmallVec;
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK, VIRTIO_BLK_S_UNSUPP, VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH,
     VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT, VIRTIO_BLK_T_WRITE_ZEROES,
 };
 use virtio_queue::desc::split::Descriptor;
-use vm_memory::{Address, Bytes, GuestAddress, GuestMemory};
+use vm_memory::{Address, ByteValued, GuestAddress, GuestMemoryBackend};
 use xsan_formats::units::SECTOR_SIZE;
 
 use super::config::{QUEUE_SIZE_MAX, RANGE_SECTORS_MAX, RANGES_MAX};
+use super::memory::{read, write};
 
 const HEADER_BYTES: u64 = 16;
 const RANGE_BYTES: u64 = 16;
@@ -82,7 +84,7 @@ impl Request {
     /// Reads the request whose first descriptor is `head`.
     ///
     /// - `table` and `size`: the ring's table of descriptors.
-    pub fn read<M: GuestMemory>(
+    pub fn read<M: GuestMemoryBackend>(
         memory: &M,
         table: GuestAddress,
         size: u16,
@@ -90,7 +92,8 @@ impl Request {
     ) -> Result<Self, InvalidChain> {
         let (readable, writable) = walk(memory, table, size, head)?;
         let room = writable.bytes.checked_sub(1).ok_or(InvalidChain)?;
-        let status_at = writable.from(room).parts[0].0;
+        let (last, last_bytes) = writable.parts[writable.parts.len() - 1];
+        let status_at = last.unchecked_add(u64::from(last_bytes) - 1);
         let room = writable.until(room);
         let mut header = [0; HEADER_BYTES as usize];
         if readable.read(memory, 0, &mut header).is_err() {
@@ -98,7 +101,7 @@ impl Request {
         }
         let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
         let sector = u64::from(number(8)) | u64::from(number(12)) << 32;
-        let payload = readable.from(HEADER_BYTES);
+        let payload = readable.behind(HEADER_BYTES)?;
         let (operation, data) = match number(0) {
             VIRTIO_BLK_T_IN => (place(sector, &room).map(|offset| Operation::Read { offset }), room),
             VIRTIO_BLK_T_OUT => (place(sector, &payload).map(|offset| Operation::Write { offset }), payload),
@@ -147,7 +150,11 @@ fn place(sector: u64, data: &Area) -> Result<u64, Status> {
 }
 
 /// Reads the ranges of a discard or write-zeroes.
-fn ranges<M: GuestMemory>(memory: &M, payload: &Area, flags_allowed: u32) -> Result<Vec<Range>, Status> {
+fn ranges<M: GuestMemoryBackend>(
+    memory: &M,
+    payload: &Area,
+    flags_allowed: u32,
+) -> Result<Vec<Range>, Status> {
     let count = payload.bytes / RANGE_BYTES;
     if count == 0 || count > RANGES_MAX.into() || !payload.bytes.is_multiple_of(RANGE_BYTES) {
         return Err(Status::IoError);
@@ -171,7 +178,7 @@ fn ranges<M: GuestMemory>(memory: &M, payload: &Area, flags_allowed: u32) -> Res
 const _: () = assert!((RANGE_SECTORS_MAX as u64) * (SECTOR_SIZE as u64) <= u32::MAX as u64);
 
 /// Collects the readable and the writable parts of a request.
-fn walk<M: GuestMemory>(
+fn walk<M: GuestMemoryBackend>(
     memory: &M,
     mut table: GuestAddress,
     mut size: u16,
@@ -185,7 +192,8 @@ fn walk<M: GuestMemory>(
             return Err(InvalidChain);
         }
         let at = table.checked_add(u64::from(next) * size_of::<Descriptor>() as u64).ok_or(InvalidChain)?;
-        let descriptor: Descriptor = memory.read_obj(at).map_err(|_| InvalidChain)?;
+        let mut descriptor = Descriptor::default();
+        read(memory, at, descriptor.as_mut_slice()).map_err(|_| InvalidChain)?;
         if descriptor.refers_to_indirect_table() {
             let count = descriptor.len() as usize / size_of::<Descriptor>();
             if is_indirect || descriptor.has_next() {
@@ -215,7 +223,7 @@ fn walk<M: GuestMemory>(
 /// Parts of guest memory that form one run of bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Area {
-    parts: Vec<(GuestAddress, u32)>,
+    parts: SmallVec<[(GuestAddress, u32); 2]>,
     pub bytes: u64,
 }
 
@@ -228,14 +236,19 @@ impl Area {
     }
 
     /// Returns the bytes from `offset` on.
-    fn from(&self, offset: u64) -> Self {
-        let mut rest = Self::default();
-        self.each(offset, self.bytes.saturating_sub(offset), |address, _, bytes| {
-            rest.push(address, bytes as u32);
-            Ok(())
-        })
-        .expect("the range is inside the area");
-        rest
+    fn behind(mut self, mut offset: u64) -> Result<Self, InvalidChain> {
+        self.bytes -= offset;
+        while offset > 0 {
+            let (address, length) = &mut self.parts[0];
+            let skipped = offset.min((*length).into());
+            (*address, *length) =
+                (address.checked_add(skipped).ok_or(InvalidChain)?, *length - skipped as u32);
+            offset -= skipped;
+            if *length == 0 {
+                self.parts.remove(0);
+            }
+        }
+        Ok(self)
     }
 
     /// Returns the first `bytes` bytes.
@@ -245,7 +258,9 @@ impl Area {
             let surplus = u32::try_from(self.bytes - bytes).unwrap_or(u32::MAX).min(*last);
             *last -= surplus;
             self.bytes -= u64::from(surplus);
-            self.parts.pop_if(|(_, left)| *left == 0);
+            if *last == 0 {
+                self.parts.pop();
+            }
         }
         self
     }
@@ -275,16 +290,26 @@ impl Area {
     }
 
     /// Copies bytes from the guest.
-    pub fn read<M: GuestMemory>(&self, memory: &M, offset: u64, into: &mut [u8]) -> Result<(), InvalidChain> {
+    pub fn read<M: GuestMemoryBackend>(
+        &self,
+        memory: &M,
+        offset: u64,
+        into: &mut [u8],
+    ) -> Result<(), InvalidChain> {
         self.each(offset, into.len() as u64, |address, at, bytes| {
-            memory.read_slice(&mut into[at..at + bytes], address).map_err(|_| InvalidChain)
+            read(memory, address, &mut into[at..at + bytes]).map_err(|_| InvalidChain)
         })
     }
 
     /// Copies bytes to the guest.
-    pub fn write<M: GuestMemory>(&self, memory: &M, offset: u64, from: &[u8]) -> Result<(), InvalidChain> {
+    pub fn write<M: GuestMemoryBackend>(
+        &self,
+        memory: &M,
+        offset: u64,
+        from: &[u8],
+    ) -> Result<(), InvalidChain> {
         self.each(offset, from.len() as u64, |address, at, bytes| {
-            memory.write_slice(&from[at..at + bytes], address).map_err(|_| InvalidChain)
+            write(memory, address, &from[at..at + bytes]).map_err(|_| InvalidChain)
         })
     }
 }

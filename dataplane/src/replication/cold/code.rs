@@ -3,9 +3,10 @@
 //! Data fragment p is the p-th part of the unit. Parity is Reed-Solomon with ISA-L's Cauchy matrix.
 //! With one data fragment, all fragments are plain copies, so each serves reads without decoding.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use rusty_erasure::{Coder, Matrix};
+use xsan_formats::checksum::Checksums;
 use xsan_formats::cold::{ErasureCode, Stub, WIDTH_MAX};
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, UNIT_SIZE};
 
@@ -77,7 +78,7 @@ impl Encoded {
 #[derive(Debug)]
 pub(super) struct Restored {
     pub bytes: Vec<u8>,
-    pub checksums: Arc<[u32]>,
+    pub checksums: Checksums,
 }
 
 /// Restores a unit from fragments, each with its position. Tries every choice of them until one matches the stub.
@@ -92,7 +93,7 @@ pub(super) fn restore(code: ErasureCode, stub: Stub, fragments: &[(u8, &[u8])]) 
             chosen[if code.data == 1 { 0 } else { usize::from(*position) }] = Some(*bytes);
         }
         let bytes = decode(code, &chosen[..code.width().into()])?;
-        let checksums: Arc<[u32]> = crc::of_pages(&bytes).collect();
+        let checksums: Checksums = crc::of_pages(&bytes).collect();
         (Stub::checksum_of(&checksums) == stub.checksum).then_some(Restored { bytes, checksums })
     })
 }

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::cold::Stub;
 use xsan_formats::error::Code;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
@@ -27,7 +28,7 @@ pub(super) struct ColdRead {
     fetch: Fetch,
 }
 
-fn pages_of(result: &mut Result<ReadPages, ReadError>) -> (&mut BufferMut, &mut Arc<[u32]>) {
+fn pages_of(result: &mut Result<ReadPages, ReadError>) -> (&mut BufferMut, &mut Checksums) {
     match result {
         Ok(ReadPages { buffer, checksums }) | Err(ReadError::Damaged { buffer, expected: checksums, .. }) => {
             (buffer, checksums)
@@ -122,7 +123,7 @@ impl Cold {
             return self.fail_read(groups, context, job, if is_current { code } else { Code::Busy });
         }
         let (buffer, checksums) = pages_of(&mut result);
-        let checksums = Arc::make_mut(checksums);
+        let checksums = checksums.make_mut();
         for stripe in &stripes {
             context.shared.counters.decoded_units += u64::from(matches!(stripe.result, Some(Ok(Some(_)))));
             for (page, index) in cold_pages(job.pages, stripe.unit, stripe.stub) {

@@ -6,9 +6,7 @@
 //! - A client gets data under a lease that holds at that moment, read in this tenure of the primary.
 //! - No client and no partial write ever gets a page that does not match its checksum.
 
-use std::sync::Arc;
-
-use xsan_formats::checksum::crc32c;
+use xsan_formats::checksum::page_checksums;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockKey, NodeId, Seq, Version, VolumeHandle};
 use xsan_formats::units::{PAGE_SIZE, PageRange};
@@ -139,7 +137,7 @@ impl Primary {
     ) {
         let start = partial.offset as usize % PAGE_SIZE;
         buffer[start..start + partial.bytes.len()].copy_from_slice(&partial.bytes);
-        let checksums = Arc::from([crc32c(&buffer)]);
+        let checksums = page_checksums(&buffer);
         let data = PageData { bytes: buffer.freeze(), checksums };
         let PartialWrite { request, handle, token, fua, durability, .. } = partial;
         let key = key.with_handle(handle);

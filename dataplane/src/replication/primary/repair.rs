@@ -10,8 +10,7 @@
 //!
 //! Rejected: leaving the page out as if it were zeroes, which changes data silently.
 
-use std::sync::Arc;
-
+use xsan_formats::checksum::Checksums;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockKey, NodeId, Seq, Version};
 use xsan_formats::limits::FRAME_DATA_MAX;
@@ -70,7 +69,7 @@ impl Primary {
         mut job: ReadJob,
         buffer: BufferMut,
         damaged: Vec<u16>,
-        expected: Arc<[u32]>,
+        expected: Checksums,
     ) {
         let damaged: Vec<u16> = damaged.into_iter().map(|index| job.pages.first + index).collect();
         if let ReadPurpose::Scrub { damaged: reported, .. } = &mut job.purpose {
@@ -222,7 +221,7 @@ impl Primary {
             let (first, end) = (index(range.first), index(range.first) + run.len());
             let part = PageData {
                 bytes: data.bytes.slice(first * PAGE_SIZE..end * PAGE_SIZE),
-                checksums: Arc::from(&data.checksums[first..end]),
+                checksums: Checksums::from(&data.checksums[first..end]),
             };
             let token = context.shared.fresh_token();
             let (store, group, key) = (self.replica.store, self.id, repair.read.key);

@@ -5,8 +5,8 @@
 //! - An entry is applied only after it is durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::checksum::crc32c;
 use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, StoreId, Version};
 use xsan_formats::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
@@ -227,7 +227,7 @@ impl ModelStore {
                 buffer[start..start + PAGE_SIZE].copy_from_slice(bytes);
             }
         }
-        let checksums: Arc<[u32]> = buffer.chunks_exact(PAGE_SIZE).map(crc32c).collect();
+        let checksums: Checksums = buffer.chunks_exact(PAGE_SIZE).map(crc32c).collect();
         let is_damaged = |index: &u16| self.damaged.contains(&(group, key, pages.first + index));
         let damaged: Vec<u16> = (0..pages.count).filter(is_damaged).collect();
         for index in &damaged {

@@ -1,12 +1,15 @@
 //! Copies the pages of a destage cycle from memory or the journal to their capacity units.
 
+use std::ops::Range;
+
+use smallvec::{SmallVec, smallvec};
 use xsan_formats::limits::PAGES_PER_WRITE_MAX;
 use xsan_formats::mutation::Mutation;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
 
 use super::{Phase, SKIP_NS, Store};
 use crate::disk::buffers::{Buffer, BufferMut};
-use crate::io::{DeviceRole, DiskError, DiskOk};
+use crate::io::{DeviceRole, DiskError, DiskOk, Parts};
 use crate::store::StoreEvent;
 use crate::store::engine::{mismatches, read_buffer};
 use crate::store::index::{JournalPage, Snapshot};
@@ -18,15 +21,18 @@ pub(super) struct Run {
     /// Index of the block in the cycle.
     pub(super) block: usize,
     pub(super) offset: u64,
-    pub(super) pages: Vec<JournalPage>,
+    pub(super) pages: SmallVec<[JournalPage; 1]>,
 }
+
+/// Most runs of random writes have one page.
+type Pieces<T> = SmallVec<[T; 2]>;
 
 /// A run that is being copied. Each piece is contiguous in the journal, and `parts` has its data.
 #[derive(Debug)]
 pub(super) struct Copying {
     run: Run,
-    pieces: Vec<std::ops::Range<usize>>,
-    parts: Vec<Option<Buffer>>,
+    pieces: Pieces<Range<usize>>,
+    parts: Pieces<Option<Buffer>>,
     left: usize,
     /// Pages that are unreadable or do not match their checksums.
     bad: Vec<u16>,
@@ -47,7 +53,7 @@ impl Store {
             {
                 last.pages.push(*page);
             } else {
-                runs.push(Run { block, offset, pages: vec![*page] });
+                runs.push(Run { block, offset, pages: smallvec![*page] });
             }
         }
     }
@@ -64,7 +70,7 @@ impl Store {
             if let Err(mut run) = self.start_copy(run) {
                 // The pieces of a long run may need more chunks than the pool keeps for destage.
                 if self.destage.copying.is_empty() && run.pages.len() > 1 {
-                    let pages = run.pages.split_off(run.pages.len() / 2);
+                    let pages = run.pages.drain(run.pages.len() / 2..).collect();
                     let offset = run.offset + (run.pages.len() * PAGE_SIZE) as u64;
                     self.destage.runs.push_front(Run { block: run.block, offset, pages });
                 }
@@ -81,7 +87,7 @@ impl Store {
 
     fn start_copy(&mut self, run: Run) -> Result<(), Run> {
         let page = PAGE_SIZE as u64;
-        let mut pieces: Vec<std::ops::Range<usize>> = Vec::new();
+        let mut pieces = Pieces::<Range<usize>>::new();
         // If one sector is unreadable, the pages next to it can still be read one by one.
         let page_by_page = self.index.block(self.destage.blocks[run.block].id).damaged_cycles > 0;
         let payload = |page: &JournalPage| self.payloads.get(page.position);
@@ -96,7 +102,7 @@ impl Store {
                 _ => pieces.push(index..index + 1),
             }
         }
-        let parts: Vec<Option<Buffer>> =
+        let parts: Pieces<Option<Buffer>> =
             pieces.iter().map(|piece| payload(&run.pages[piece.start]).cloned()).collect();
         let missing = (0..pieces.len()).filter(|index| parts[*index].is_none());
         let buffers = missing.map(|index| Some((index, self.pool.alloc(pieces[index].len() * PAGE_SIZE)?)));
@@ -186,7 +192,7 @@ impl Store {
         if copying.stays {
             return self.end_run(number);
         }
-        let parts: Vec<Buffer> = copying.parts.iter_mut().filter_map(Option::take).collect();
+        let parts: Parts = copying.parts.iter_mut().filter_map(Option::take).collect();
         assert!(parts.len() == copying.pieces.len());
         copying.run.pages.iter().for_each(|page| self.payloads.remove(page.position));
         let (offset, bytes) = (copying.run.offset, copying.run.pages.len() * PAGE_SIZE);

@@ -25,8 +25,8 @@
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
+use xsan_formats::checksum::Checksums;
 use xsan_formats::disk::journal::{self, BatchHead, BatchHeader, Descriptor, HEAD_BYTES_MAX, Kind};
 use xsan_formats::ids::{GroupId, Seq};
 use xsan_formats::mutation::Mutation;
@@ -232,7 +232,7 @@ impl Recovery<'_> {
         for (number, descriptor) in batch.descriptors.iter().enumerate() {
             let position = batch.header.position + number as u64;
             let at = data_position + u64::from(descriptor.data_page) * PAGE_SIZE as u64;
-            let table: Arc<[u32]> = batch.checksums(descriptor).into();
+            let table: Checksums = batch.checksums(descriptor).into();
             let units = batch.units(descriptor);
             match descriptor.kind {
                 Kind::Write | Kind::Zero | Kind::Relog | Kind::RelogZero => {
@@ -294,7 +294,7 @@ impl Recovery<'_> {
         descriptor: &Descriptor,
         position: u64,
         at: u64,
-        table: Arc<[u32]>,
+        table: Checksums,
         bytes: Option<Buffer>,
         units: &[u32],
     ) {

@@ -90,8 +90,8 @@ struct FakeTransport {
 }
 
 impl Transport for FakeTransport {
-    fn map(&self) -> Arc<ClusterMap> {
-        self.map.borrow().clone()
+    fn map(&self) -> ShardMap {
+        Rc::new(self.map.borrow().clone())
     }
 
     fn send(&self, number: u64, _: Target, durability: Durability, operation: GroupOperation) {

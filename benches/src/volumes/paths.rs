@@ -1,0 +1,134 @@
+//! Measures the costs of small requests on the best path and on the usual one.
+//!
+//! The best path is vhost-user with a home in an open cluster. The usual one is a pool's file in a secure cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Result;
+use xsan_protocol::proto::ServePoolRequest;
+use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::node::{NodeOptions, Security, binary_directory};
+use xsan_tests::guests::pool::{Host, call};
+use xsan_tests::load::fio::{Job, Target};
+use xsan_tests::support::process;
+
+use super::callgrind::Counted;
+use super::shards::socket;
+use crate::shared::nodes::{self, fio_report};
+use crate::shared::rounds::{Figure, in_turns};
+use crate::shared::vhost::{Client, Load};
+
+const NODES: usize = 3;
+const BYTES: u64 = 256 << 20;
+const RUNTIME: Duration = Duration::from_secs(2);
+const COUNTED_RUNTIME: Duration = Duration::from_secs(5);
+/// Each with its share of writes in percent, and its depth. Reads come first, because destage would go on during them.
+const LOADS: [(&str, u64, usize); 3] = [("read-32", 0, 32), ("write-32", 100, 32), ("write-1", 100, 1)];
+
+struct Subject {
+    // It is dropped before its cluster.
+    pool: Option<Host>,
+    cluster: Cluster,
+}
+
+impl Subject {
+    fn start(programs: &Path, is_usual: bool, beside: Option<&Self>) -> Result<Self> {
+        let security = if is_usual { Security::Secure } else { Security::Open };
+        let options = NodeOptions { programs: Some(programs.to_owned()), security, ..nodes::options("1GiB") };
+        let cluster = match beside {
+            Some(other) => other.cluster.start_beside(NODES, options)?,
+            None => Cluster::start_with(NODES, options)?,
+        };
+        let name = if is_usual {
+            cluster.create_volume("parent", "1GiB", NODES)?;
+            let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+            call(&cluster, async |mut client| client.serve_pool(request).await)?;
+            cluster.create_volume("images/disk", &BYTES.to_string(), NODES)?;
+            "images/disk"
+        } else {
+            cluster.run("policy create home --replica-count 3 --locality home")?;
+            cluster.run(&format!("volume create disk --size {BYTES} --policy home"))?;
+            "disk"
+        };
+        cluster.fill(0, name, BYTES as usize, 1)?;
+        cluster.wait_at_rest()?;
+        Ok(Self { pool: is_usual.then(|| Host::start(&cluster, 0)).transpose()?, cluster })
+    }
+
+    /// Returns the number of operations, once the stores have destaged them.
+    fn run(&self, (_, write_percent, depth): (&str, u64, usize), runtime: Duration) -> Result<f64> {
+        let outcome = if let Some(pool) = &self.pool {
+            let (path, runtime, depth) = (pool.path("disk"), Some(runtime), depth as u32);
+            let pattern = if write_percent == 0 { "randread" } else { "randwrite" };
+            Job { target: Target::File(&path), pattern, depth, runtime, ..Job::plain("", BYTES, 1) }
+                .run(&fio_report(&self.cluster))?
+        } else {
+            let load = Load::small(write_percent, depth, BYTES, runtime);
+            Client::connect(&socket(&self.cluster)?, 1)?.run(&load)?.remove(0)
+        };
+        self.cluster.wait_destaged()?;
+        Ok((outcome.read.operations + outcome.write.operations) as f64)
+    }
+
+    /// So far: µs of CPU time of the shards and of xsan-pool, allocations, copied pages, and sends.
+    fn costs(&self) -> Result<[f64; 5]> {
+        let count = |name| anyhow::Ok(self.cluster.control().counter(name)? as f64);
+        let pool = self.pool.as_ref().map(|pool| process::usage(pool.worker()?.pid)).transpose()?;
+        let pool_us = pool.map_or(0.0, |usage| usage.cpu.as_secs_f64() * 1e6);
+        Ok([
+            count("cpu_us")?,
+            pool_us,
+            count("allocations")?,
+            count("copied_bytes")? / 4096.0,
+            count("sends")?,
+        ])
+    }
+}
+
+fn programs(others: Option<&Path>) -> Vec<(&'static str, PathBuf)> {
+    let others = others.map(|others| ("other programs", others.to_owned()));
+    others.into_iter().chain([("these programs", binary_directory())]).collect()
+}
+
+pub fn run(others: Option<&Path>) -> Result<()> {
+    for (path, is_usual) in [("best", false), ("usual", true)] {
+        let (programs, mut subjects) = (programs(others), Vec::new());
+        for (_, directory) in &programs {
+            subjects.push(Subject::start(directory, is_usual, subjects.first())?);
+        }
+        for load in LOADS {
+            println!(
+                "\n{path} path, {}: requests/s; for each, CPU µs of shards and of xsan-pool, allocations, copies, sends",
+                load.0
+            );
+            let measured = in_turns(5, &subjects, |subject| {
+                let (before, count, after) =
+                    (subject.costs()?, subject.run(load, RUNTIME)?, subject.costs()?);
+                let [a, b, c, d, e] = std::array::from_fn(|index| (after[index] - before[index]) / count);
+                Ok([count / RUNTIME.as_secs_f64(), a, b, c, d, e])
+            })?;
+            Figure::print(programs.iter().map(|(name, _)| *name), &measured);
+        }
+    }
+    Ok(())
+}
+
+/// Counts the instructions of the best path. The profiles of these programs are kept in `profiles`.
+pub fn instructions(others: Option<&Path>, profiles: Option<&Path>) -> Result<()> {
+    let programs = programs(others);
+    let measured = in_turns(1, &programs, |(_, directory)| {
+        let counted = Counted::new(directory)?;
+        let (subject, mut counts) = (Subject::start(&counted.programs(), false, None)?, [0.0; LOADS.len()]);
+        for (load, count) in LOADS.into_iter().zip(&mut counts) {
+            counted.take(NODES, None)?;
+            let operations = subject.run(load, COUNTED_RUNTIME)?;
+            let kept = profiles.map(|profiles| profiles.join(format!("{}.{operations}", load.0)));
+            *count = counted.take(NODES, kept.as_deref())? as f64 / operations;
+        }
+        Ok(counts)
+    })?;
+    println!("\nbest path: instructions of all data processes for each of {:?}", LOADS.map(|load| load.0));
+    Figure::print(programs.iter().map(|(name, _)| *name), &measured);
+    Ok(())
+}
