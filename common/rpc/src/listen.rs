@@ -72,8 +72,11 @@ async fn answer_probe(tcp: &mut TcpStream) -> io::Result<()> {
     let mut probe = BufReader::new(tcp.take(probe::BYTES_MAX as u64));
     let mut bytes = Vec::new();
     probe.read_until(probe::END, &mut bytes).await?;
-    if bytes.starts_with(&probe::GREETING) && bytes.ends_with(&[probe::END]) {
-        tcp.write_all(&probe::GREETING).await?;
+    let parts = probe::answer(&bytes);
+    for part in &parts {
+        tcp.write_all(part).await?;
+    }
+    if !parts.is_empty() {
         // The prober closes first, so that no socket waits here.
         tcp.read(&mut [0]).await.map(drop)?;
     }

@@ -279,8 +279,11 @@ async fn answer_probe(reader: &mut Reader<TcpStream>, writer: &mut Writer<TcpStr
         }
         received.extend(bytes);
     }
-    if received.starts_with(&probe::GREETING) {
-        writer.write_all(probe::GREETING.to_vec()).await.0?;
+    let parts = probe::answer(&received);
+    for part in &parts {
+        writer.write_all(part.to_vec()).await.0?;
+    }
+    if !parts.is_empty() {
         reader.read(Vec::with_capacity(1)).await.0?;
     }
     Ok(())

@@ -434,6 +434,7 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         stopping: None,
         stopped: plan.stopped,
         reported_space: ReportedSpace::default(),
+        store_pools: Default::default(),
         reported_work_ns: Cell::new(0),
         scrub_seconds: 0,
         far_requests: 0,

@@ -7,6 +7,7 @@
 
 mod caches;
 mod changes;
+mod erasures;
 mod identify;
 mod keys;
 mod look;

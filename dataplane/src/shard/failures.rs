@@ -12,10 +12,13 @@
 //!   So recording a new failure never conflicts with removing the records of earlier ones.
 //! - A second file for each store records its progress, the mark.
 //!   A store behind its mark was restored from an older copy, and must not count as a complete replica.
+//! - While a removed device is erased, a file names its path. The next incarnation finishes that erasure.
 //! - One more file names the last incarnation that flushed all stores when it stopped.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -30,6 +33,8 @@ const PREFIX: &str = "failed-";
 const MARK_PREFIX: &str = "mark-";
 /// The content of such a file if the failure was that of the cache device with the journal.
 const OF_CACHE: &[u8] = b"cache\n";
+/// Prefix of the files that record erasures in progress. The first store of the device follows it.
+const ERASE_PREFIX: &str = "erase-";
 const FLUSHED_FILE: &str = "flushed";
 /// Stands for any earlier incarnation. Real numbers start at 1.
 const EARLIER: Incarnation = Incarnation(0);
@@ -119,6 +124,25 @@ impl Failures {
     /// The last incarnation that is known to have done that.
     pub fn last_flushed(&self) -> Option<Incarnation> {
         std::fs::read_to_string(self.directory.join(FLUSHED_FILE)).ok()?.parse().ok().map(Incarnation)
+    }
+
+    /// Records that the device of this store must be erased once the node has given it up.
+    pub fn begin_erasure(&self, store: StoreId, device: &Path) -> io::Result<()> {
+        config::replace(&self.directory.join(format!("{ERASE_PREFIX}{store}")), device.as_os_str().as_bytes())
+    }
+
+    pub fn end_erasure(&self, store: StoreId) {
+        // A record that stays finds its store on no device.
+        let _ = std::fs::remove_file(self.directory.join(format!("{ERASE_PREFIX}{store}")));
+    }
+
+    pub fn erasures(&self) -> Vec<(StoreId, PathBuf)> {
+        let read = |entry: std::fs::DirEntry| {
+            let store =
+                u64::from_str_radix(entry.file_name().to_str()?.strip_prefix(ERASE_PREFIX)?, 16).ok()?;
+            Some((StoreId(store), OsString::from_vec(std::fs::read(entry.path()).ok()?).into()))
+        };
+        std::fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read).collect()
     }
 
     fn mark_file(&self, store: StoreId) -> PathBuf {

@@ -202,6 +202,7 @@ pub struct Shard {
     opens: Opens,
     admissions: Admissions,
     buffers: &'static BufferPool,
+    store_pools: slots::StorePools,
     lease_until_ns: Arc<AtomicU64>,
     stats: Rc<RefCell<Stats>>,
     mesh: Rc<RefCell<MeshEnd<Message>>>,

@@ -19,6 +19,28 @@ use crate::stats::Recent;
 
 /// Memory of a store for readahead and for filling its read cache. Only used pages take memory.
 const LOAD_BYTES: usize = 36 << 20;
+/// Memory of a shard for copies of payloads that wait for destage. Only used pages take memory.
+const PAYLOAD_BYTES: usize = 16 << 20;
+
+/// The pools of a shard's stores, beside its own. None is ever freed, so later stores use those of closed ones.
+#[derive(Default)]
+pub(super) struct StorePools {
+    payloads: Option<&'static BufferPool>,
+    spare_loads: Vec<&'static BufferPool>,
+}
+
+impl StorePools {
+    fn payloads(&mut self) -> Option<&'static BufferPool> {
+        let warn = |error: &_| tracing::warn!(%error, "no memory is free for payloads");
+        self.payloads = self.payloads.or_else(|| BufferPool::of_pages(PAYLOAD_BYTES).inspect_err(warn).ok());
+        self.payloads
+    }
+
+    fn loads(&mut self) -> Option<&'static BufferPool> {
+        let warn = |error: &_| tracing::warn!(%error, "no memory is free for readahead");
+        self.spare_loads.pop().or_else(|| BufferPool::mapped(LOAD_BYTES).inspect_err(warn).ok())
+    }
+}
 
 /// The devices of one store.
 pub(super) struct Devices {
@@ -64,13 +86,6 @@ fn path_of(region: &Region) -> String {
     region.file().path().display().to_string()
 }
 
-/// Returns memory for the loads of a store.
-fn loads() -> Option<&'static BufferPool> {
-    BufferPool::mapped(LOAD_BYTES)
-        .inspect_err(|error| tracing::warn!(%error, "no memory is free for readahead"))
-        .ok()
-}
-
 impl Shard {
     fn add_slot(&mut self, store: StoreId, region: Region) -> Result<usize, BootError> {
         let slot = self.ring.as_mut().expect("stores come after the ring").add(region)?;
@@ -109,9 +124,9 @@ impl Shard {
                 underuse,
             },
         );
-        store.use_buffers(self.buffers);
+        store.use_buffers(self.buffers, self.store_pools.payloads());
         if media == Media::Hdd {
-            store.use_loads(loads);
+            store.use_loads(|| self.store_pools.loads());
         }
         self.driver.add_store(store, recovered);
         Ok(())
@@ -129,7 +144,7 @@ impl Shard {
                 Ok(slot) => {
                     self.devices.get_mut(&store).expect("it was found above").read_cache = Some((path, slot));
                     extent.bytes = bytes;
-                    self.driver.store_mut(store).use_loads(loads);
+                    self.driver.store_mut(store).use_loads(|| self.store_pools.loads());
                 }
                 Err(error) => {
                     tracing::error!(code = error.code().number(), %store, "the store gets no read cache: {error}")
@@ -186,6 +201,7 @@ impl Shard {
     fn close(&mut self, store: StoreId) {
         let Some(devices) = self.devices.remove(&store) else { return };
         self.driver.close_store(store);
+        self.store_pools.spare_loads.extend(self.driver.store_mut(store).take_loads());
         self.reported_space.changes.remove(&store);
         let roles = [DeviceRole::Capacity, DeviceRole::Cache, DeviceRole::ReadCache];
         self.retire_slots(roles.into_iter().filter_map(|role| devices.slot(role)));

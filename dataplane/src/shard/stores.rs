@@ -30,8 +30,6 @@ use crate::store::{
 
 /// Smallest size of a store.
 pub(super) const STORE_BYTES_MIN: u64 = 128 << 20;
-/// Memory of a shard for payloads that wait for destage. Only used pages take memory.
-const PAYLOAD_BYTES: usize = 16 << 20;
 
 /// A store to open.
 #[derive(Clone, Debug)]
@@ -163,13 +161,6 @@ pub fn problem_of(error: &BootError) -> String {
     }
 }
 
-/// Returns memory for the payloads of a shard's stores.
-pub fn payloads() -> Option<&'static BufferPool> {
-    BufferPool::of_pages(PAYLOAD_BYTES)
-        .inspect_err(|error| tracing::warn!(%error, "no memory is free for payloads"))
-        .ok()
-}
-
 /// Opens the planned stores of a shard.
 ///
 /// # Errors
@@ -179,7 +170,7 @@ pub fn open(
     failures: &Failures,
     pool: &'static BufferPool,
 ) -> Result<Opened, BootError> {
-    let (mut opened, payloads) = (Opened::default(), payloads());
+    let mut opened = Opened::default();
     for plan in plans {
         let plan = match plan {
             Ok(plan) => plan,
@@ -188,7 +179,7 @@ pub fn open(
                 continue;
             }
         };
-        match open_store(&plan, failures, pool, payloads) {
+        match open_store(&plan, failures, pool) {
             Ok(Ok(open)) => opened.stores.push(open),
             Ok(Err(broken)) => opened.broken.push(broken),
             Err(error) if is_lost(&error) => {
@@ -220,7 +211,6 @@ pub fn open_store(
     plan: &StorePlan,
     failures: &Failures,
     pool: &'static BufferPool,
-    payloads: Option<&'static BufferPool>,
 ) -> Result<Result<OpenStore, BrokenStore>, BootError> {
     let StorePlan { id, capacity, journal, media, .. } = plan.clone();
     let path = capacity.file().path().to_owned();
@@ -251,7 +241,6 @@ pub fn open_store(
     });
     let options = Options {
         now_ns: os::boottime_ns(),
-        payloads,
         mark,
         is_rotational: media == Media::Hdd,
         discards: plan.discards,

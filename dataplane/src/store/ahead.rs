@@ -122,6 +122,11 @@ impl Store {
         self.options.loads = self.options.loads.or_else(pool);
     }
 
+    /// Gives that memory away, after `close`.
+    pub const fn take_loads(&mut self) -> Option<&'static BufferPool> {
+        self.options.loads.take()
+    }
+
     /// Frees the loads of a store that no client reads any more.
     pub(super) fn expire_loads(&mut self) {
         while self.now_ns >= self.reads.last_client_ns + KEEP_NS && self.ahead.evict(self.now_ns) {}

@@ -194,6 +194,8 @@ pub fn erase(device: &dyn Device, pool: &'static BufferPool) -> Result<(), Forma
     }
     let bytes = PROBE_BYTES.min(device.size_bytes());
     zero(device, Extent { offset: device.size_bytes() - bytes, bytes }, pool)?;
+    // While the first superblock exists, an interrupted erasure can be repeated.
+    device.flush()?;
     zero(device, Extent { offset: 0, bytes }, pool)?;
     Ok(device.flush()?)
 }

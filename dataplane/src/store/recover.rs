@@ -571,8 +571,9 @@ impl Store {
     }
 
     /// Takes all further buffers from `pool`, instead of the pool with which the store was opened.
-    pub fn use_buffers(&mut self, pool: &'static BufferPool) {
-        self.pool = pool;
+    /// `payloads` replaces `Options::payloads`.
+    pub fn use_buffers(&mut self, pool: &'static BufferPool, payloads: Option<&'static BufferPool>) {
+        (self.pool, self.payloads) = (pool, Payloads::new(payloads));
     }
 
     fn write_checkpoint(&mut self, devices: &Devices<'_>) -> Result<(), OpenError> {

@@ -233,8 +233,8 @@ async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Resu
 
 fn risk(plan: &NodePlan) -> String {
     let within = (plan.groups_at_risk > 0).then(|| {
-        let groups = count(plan.groups_at_risk, "group");
-        format!("{groups} each lack one replica while it is copied within the node, a few at a time")
+        let times = count(plan.groups_at_risk, "time");
+        format!("{times}, a group lacks one replica while it is copied within the node, a few at a time")
     });
     let risks = Vec::from_iter(within.into_iter().chain(space_risk(plan)));
     if risks.is_empty() {

@@ -1,6 +1,6 @@
 //! One probe of a TCP port, on a new connection. `xsan_protocol::probe` has its bytes.
 //!
-//! Invariant: a probe fails only if the kernel lacks an acknowledgement, or a wrong answer arrives.
+//! Invariant: a probe fails only if the kernel lacks an acknowledgement, a wrong answer arrives, or an announced echo does not.
 //! The peer's kernel acknowledges packets however busy its process is, so load never fails a probe.
 
 use std::io::{self, ErrorKind};
@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use xsan_common::net::sockets::unacknowledged_bytes;
 use xsan_control_core::links::prober::Outcome;
 use xsan_control_core::timing::PROBE_WAIT;
-use xsan_protocol::probe::{BYTES_MAX, END, GREETING};
+use xsan_protocol::probe::{ASKS_ECHO, BYTES_MAX, ECHO_FOLLOWS, END, GREETING};
 use xsan_protocol::proto::LinkFault;
 
 use super::Measured;
@@ -42,7 +42,8 @@ async fn exchange(mut stream: TcpStream) -> io::Result<Measured> {
     // A reset leaves no socket in TIME_WAIT.
     stream.set_zero_linger()?;
     let packet_bytes = info(&stream)?.tcpi_snd_mss;
-    let mut packet = vec![0; (packet_bytes as usize).clamp(1, BYTES_MAX - GREETING.len())];
+    let mut packet = vec![0; (packet_bytes as usize).clamp(2, BYTES_MAX - GREETING.len())];
+    packet[0] = ASKS_ECHO;
     *packet.last_mut().expect("it has a byte") = END;
     let mut answer = [0; GREETING.len()];
     let socket = stream.as_raw_fd();
@@ -65,15 +66,25 @@ async fn exchange(mut stream: TcpStream) -> io::Result<Measured> {
         talked = talk => (talked.is_ok(), true),
         has_arrived = is_acknowledged => (false, has_arrived?),
     };
+    let lacks_echo =
+        has_answer && answer == GREETING && lacks_echo(&mut stream, GREETING.len() + packet.len()).await;
     let info = info(&stream)?;
     let outcome = match has_answer {
         true if answer != GREETING => Outcome::Failed(LinkFault::Foreign),
-        false if !has_arrived => Outcome::Failed(LinkFault::Large),
+        _ if !has_arrived || lacks_echo => Outcome::Failed(LinkFault::Large),
         // A server that has closed the connection, or is slow, was reached.
         _ if info.tcpi_total_retrans > 0 => Outcome::Retransmitted,
         _ => Outcome::Passed,
     };
     Ok(Measured { outcome, round_trip_us: info.tcpi_rtt.max(1), packet_bytes })
+}
+
+/// Whether the server has announced an echo of `bytes` with its greeting, which does not arrive.
+async fn lacks_echo(stream: &mut TcpStream, bytes: usize) -> bool {
+    let mut rest = [0; ECHO_FOLLOWS.len() - GREETING.len()];
+    stream.try_read(&mut rest).is_ok()
+        && ECHO_FOLLOWS.ends_with(&rest)
+        && timeout(PROBE_WAIT, stream.read_exact(&mut vec![0; bytes])).await.is_err()
 }
 
 fn info(stream: &TcpStream) -> io::Result<libc::tcp_info> {
@@ -95,6 +106,7 @@ fn info(stream: &TcpStream) -> io::Result<libc::tcp_info> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, BufReader};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -111,6 +123,31 @@ mod tests {
         assert_eq!(outcome(address).await, Outcome::Passed);
         drop(listener);
         assert_eq!(outcome(address).await, Outcome::Failed(LinkFault::Refused));
+        Ok(())
+    }
+
+    /// A port whose large replies were dropped passed all probes. Its node stayed primary, and reads hung.
+    #[tokio::test]
+    async fn a_port_fails_if_its_large_packets_do_not_come_back() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        for (knows_echo, arriving, expected) in [
+            (true, 2, Outcome::Passed),
+            (true, 1, Outcome::Failed(LinkFault::Large)),
+            (false, 1, Outcome::Passed),
+        ] {
+            let serve = async {
+                let (mut stream, mut received) = (BufReader::new(listener.accept().await?.0), Vec::new());
+                stream.read_until(END, &mut received).await?;
+                received[GREETING.len()] *= u8::from(knows_echo);
+                for part in &xsan_protocol::probe::answer(&received)[..arriving] {
+                    stream.write_all(part).await?;
+                }
+                io::Result::Ok(stream)
+            };
+            let (served, outcome) = tokio::join!(serve, outcome(listener.local_addr()?));
+            assert_eq!(outcome, expected);
+            served?;
+        }
         Ok(())
     }
 

@@ -241,7 +241,7 @@ impl DeviceManager {
             return refused(
                 &listed.path,
                 Code::InvalidArgument,
-                format!("cannot be divided: {problem}; if it is an SSD for capacity, add --type ssd"),
+                format!("cannot be divided: {problem}; --stores needs --type ssd and the role capacity"),
             );
         }
         let found = self.set.find(&listed, add.force_format)?;
@@ -344,7 +344,7 @@ impl DeviceManager {
             let plans = self.set.plan_new(index, &file, &mut keys);
             plans.and_then(|plans| self.start_stores(index, &plans)).inspect_err(|_| {
                 self.close_stores(index);
-                self.forget(index, true);
+                self.set.capacities.remove(index).id.into_iter().for_each(|id| self.set.erase_journal(id));
             })
         };
         if let Err(error) = added {
@@ -369,13 +369,12 @@ impl DeviceManager {
     fn start_stores(&mut self, index: usize, plans: &[stores::StorePlan]) -> Result<(), BootError> {
         let mut started = Vec::new();
         for (plan, shard) in plans.iter().zip(&self.set.capacities[index].shards) {
-            let open: OpenStore =
-                match stores::open_store(plan, &self.set.failures, self.set.pool, stores::payloads())? {
-                    Ok(open) => open,
-                    Err(broken) => {
-                        return refused(plan.capacity.file().path(), Code::StoreCorrupt, broken.problem);
-                    }
-                };
+            let open: OpenStore = match stores::open_store(plan, &self.set.failures, self.set.pool)? {
+                Ok(open) => open,
+                Err(broken) => {
+                    return refused(plan.capacity.file().path(), Code::StoreCorrupt, broken.problem);
+                }
+            };
             started.push(open.for_map(*shard, false));
             self.ask(*shard, |answer| Message::AddStore(Box::new(open), answer))?;
         }
@@ -513,32 +512,20 @@ impl DeviceManager {
         }
         let (works, capacity) = (self.close_stores(index), &self.set.capacities[index]);
         let (path, whole) = (capacity.listed.path.clone(), capacity.file().map(Region::whole));
+        let erasure = capacity.id.zip(whole).filter(|_| works);
+        if let Some((id, _)) = erasure {
+            let recorded = self.set.failures.begin_erasure(id, &path);
+            recorded.map_err(|source| BootError::System { what: "recording an erasure", source })?;
+        }
         self.change_list(|changes| changes.remove(&path))?;
         self.set.retire(&path);
         self.process.stores.retain(|store| !self.set.capacities[index].has(store.id));
-        let erased = match whole {
-            _ if works && self.set.is_own_file(&path) => std::fs::remove_file(&path).map_err(Into::into),
-            Some(whole) if works => erase(&whole, self.set.pool),
-            _ => Ok(()),
-        };
-        self.forget(index, works);
+        self.set.capacities.remove(index);
+        let erased = erasure.map_or(Ok(()), |(id, whole)| self.set.erase_removed(id, &whole));
         tracing::info!(device = %path.display(), is_erased = works && erased.is_ok(), "the device is removed");
         let shared = self.share_idle_cache();
         self.publish();
-        erased.map_err(|source| BootError::Format { path, source }).and(shared)
-    }
-
-    /// Drops a capacity device. Its journal slot is free if the store has no data that an operator may want to rescue.
-    fn forget(&mut self, index: usize, frees_journal: bool) {
-        let Some(store) = self.set.capacities.remove(index).id.filter(|_| frees_journal) else { return };
-        for cache in &mut self.set.caches {
-            // The superblock of a single journal also identifies its device.
-            let slot = cache.journal_of(store).filter(|_| !cache.is_single);
-            if let Some(Err(error)) = slot.map(|slot| erase(&slot, self.set.pool)) {
-                tracing::warn!(device = %cache.path().display(), "a journal cannot be erased: {error}");
-            }
-            cache.free_journal(store);
-        }
+        erased.and(shared)
     }
 
     fn upgrade(&self, store: StoreId, format: StoreFormat) -> Result<(), BootError> {

@@ -24,7 +24,6 @@ use super::Capacity;
 use super::changes::{DeviceManager, refused};
 use super::identify::{Use, undeclared};
 use super::look::device_id;
-use crate::disk::buffers::BufferPool;
 use crate::disk::device::FileDevice;
 use crate::io::Device;
 use crate::shard::Message;
@@ -71,8 +70,6 @@ pub(super) struct Returns {
     reads: BTreeMap<Disk, Receiver<Option<StoreId>>>,
     refused: BTreeMap<StoreId, Instant>,
     returns: BTreeMap<StoreId, u32>,
-    /// The memory for the payloads of each store, which is never freed.
-    payloads: BTreeMap<StoreId, Option<&'static BufferPool>>,
 }
 
 impl Returns {
@@ -231,8 +228,7 @@ impl Returns {
                 );
                 return refused(&last, Code::StoreFailed, content);
             }
-            let payloads = |store| *self.payloads.entry(store).or_insert_with(stores::payloads);
-            manager.restore_stores(index, &plans, &last, payloads).inspect(|()| *returns += 1)
+            manager.restore_stores(index, &plans, &last).inspect(|()| *returns += 1)
         });
         if let Err(error) = restored {
             self.on_refused(id, &error);
@@ -327,16 +323,10 @@ impl DeviceManager {
     }
 
     /// Opens the stores of a device that was missing at `last`, and registers them.
-    fn restore_stores(
-        &mut self,
-        index: usize,
-        plans: &[StorePlan],
-        last: &Path,
-        mut payloads: impl FnMut(StoreId) -> Option<&'static BufferPool>,
-    ) -> Result<(), BootError> {
+    fn restore_stores(&mut self, index: usize, plans: &[StorePlan], last: &Path) -> Result<(), BootError> {
         let (path, mut opened) = (plans[0].capacity.file().path(), Vec::new());
         for plan in plans {
-            let open = stores::open_store(plan, &self.set.failures, self.set.pool, payloads(plan.id))?;
+            let open = stores::open_store(plan, &self.set.failures, self.set.pool)?;
             opened.push(open.or_else(|broken| refused(path, Code::StoreCorrupt, broken.problem))?);
         }
         let is_trusted = self.set.capacities[index].released.is_empty()

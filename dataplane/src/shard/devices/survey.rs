@@ -134,6 +134,7 @@ impl DeviceSet {
                 self.changes = changes;
             }
             self.change_identities(|stored| *stored = identities)?;
+            self.finish_erasures();
         }
         for (index, (listed, found)) in capacities.into_iter().enumerate() {
             let planned = found.and_then(|found| match &found.superblock {

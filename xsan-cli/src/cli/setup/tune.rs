@@ -18,6 +18,7 @@ use xsan_client::view::json;
 use xsan_common::config::{DeviceChanges, NodeConfig};
 use xsan_common::host::cores::list_of;
 use xsan_common::host::nearness;
+use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{CorePlan, CoreReport};
 
@@ -85,6 +86,11 @@ pub async fn run(options: TuneOptions, as_json: bool) -> Result<Shown, Failure> 
     }
     let host = HostOptions { devices: options.devices, bind_ip: options.bind_ip, ..HostOptions::default() };
     let mut config = Plan::new(&host, None, None)?.config;
+    if config.config_file.is_none() && !options.apply && !options.reapply {
+        note(
+            "note: this host has no configuration file, so this is the plan for a new node; xsan-debug cores shows a running one",
+        );
+    }
     let (present, named) = (config.dataplane.cores.clone(), config.dataplane.named_cores());
     if let Some(cores) = &options.cores {
         config.dataplane.cores.clone_from(cores);

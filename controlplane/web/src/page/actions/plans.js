@@ -14,7 +14,7 @@ export function nodePlan(plan, isOfDisk = false) {
     plan.groups_stopped && `the I/O of ${count(plan.groups_stopped, 'group')} stops while the node is down`,
     plan.groups_at_risk &&
       (isOfDisk
-        ? `${atRisk} each lack one replica while it is copied within the node, a few at a time`
+        ? `${count(plan.groups_at_risk, 'time')}, a group lacks one replica while it is copied within the node, a few at a time`
         : `one more failure stops the I/O of ${atRisk}`),
     plan.replicas_without_room &&
       `${count(plan.replicas_without_room, 'replica')} (${bytes(plan.bytes_without_room)}) find no room`,

@@ -105,6 +105,27 @@ fn each_part_has_a_key_that_a_new_format_destroys() {
     }
 }
 
+/// After a kill, `device remove` reported success, and most parts kept their keys.
+#[test]
+fn an_interrupted_erasure_ends_at_the_next_start_unless_the_store_is_still_listed() {
+    let mut host = divided();
+    host.add("other", Role::Capacity, Media::Ssd);
+    let (ids, parts) = (host.ids().expect("empty devices"), extents(&host));
+    let has_superblock = |host: &Host, part: &Extent| {
+        let mut page = [0; Superblock::SIZE];
+        file(host).read_exact_at(&mut page, part.offset).expect("it reads");
+        Superblock::decode(&page).is_ok()
+    };
+    host.failures().begin_erasure(ids[0], &host.path("fast")).expect("it writes");
+    assert_eq!(host.ids().expect("it opens"), ids);
+    host.failures().begin_erasure(ids[0], &host.path("fast")).expect("it writes");
+    zero_superblocks(&host, parts[1]);
+    assert!(has_superblock(&host, &parts[2]));
+    host.config.storage.devices.remove(0);
+    assert_eq!(host.ids().expect("it opens"), ids[3..]);
+    assert!(!parts.iter().any(|part| has_superblock(&host, part)) && host.failures().erasures().is_empty());
+}
+
 /// The process may end before the idle stores of a device have recorded their failures.
 #[test]
 fn a_recorded_failure_counts_for_all_stores_of_its_device() {
