@@ -208,13 +208,18 @@ unsafe impl IoVecBuf for Gather {
 }
 
 /// A sealed [`Gather`] with several owners. Its bytes stay unchanged until the last one is dropped.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct SharedGather(Rc<RefCell<Gather>>);
 
 impl SharedGather {
-    pub fn seal(mut gather: Gather) -> Self {
+    /// Lets `push` add all parts, and seals them.
+    ///
+    /// # Panics
+    /// It is not new or cleared.
+    pub fn fill(&mut self, push: impl FnOnce(&mut Gather)) {
+        let gather = Rc::get_mut(&mut self.0).expect("an empty gather has one owner").get_mut();
+        push(gather);
         gather.seal();
-        Self(Rc::new(RefCell::new(gather)))
     }
 
     /// See [`Gather::advance`]. The kernel has copied the vectors of a send that has a result.
@@ -226,11 +231,12 @@ impl SharedGather {
         self.0.borrow().is_sent()
     }
 
-    /// Returns an empty gather: this one, unless it has another owner.
-    pub fn reuse(self) -> Gather {
-        let mut gather = Rc::into_inner(self.0).map(RefCell::into_inner).unwrap_or_default();
-        gather.clear();
-        gather
+    /// Makes it empty. Other owners keep the present parts.
+    pub fn clear(&mut self) {
+        match Rc::get_mut(&mut self.0) {
+            Some(gather) => gather.get_mut().clear(),
+            None => *self = Self::default(),
+        }
     }
 }
 

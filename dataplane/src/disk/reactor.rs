@@ -88,6 +88,9 @@ struct State {
     to_wake: Vec<Waker>,
     rounds: u64,
     round_wakers: Vec<Waker>,
+    /// The headers of completed sends, for later ones.
+    #[expect(clippy::vec_box, reason = "the boxes are what is kept")]
+    spare_messages: Vec<Box<libc::msghdr>>,
     /// Wakes the thread while it sleeps in monoio.
     sleeper: Option<Waker>,
     is_hurried: bool,
@@ -119,6 +122,7 @@ impl Reactor {
             to_wake: Vec::new(),
             rounds: 0,
             round_wakers: Vec::new(),
+            spare_messages: Vec::new(),
             sleeper: None,
             is_hurried: false,
             has_timer: false,

@@ -174,6 +174,8 @@ pub struct DiskRing {
     /// Those of completed writes. They keep their memory for later ones.
     spare_iovecs: Vec<Vec<libc::iovec>>,
     has_retired: bool,
+    /// The time of the first `submit` since `flush_submissions`.
+    turn_ns: Option<u64>,
     slots: Vec<Slot>,
     /// Operations by index.
     operations: Vec<Option<RingOperation>>,
@@ -209,6 +211,7 @@ impl DiskRing {
             chunks: Chunks::default(),
             spare_iovecs: Vec::new(),
             has_retired: false,
+            turn_ns: None,
             slots: Vec::new(),
             operations: Vec::new(),
             free: Vec::new(),
@@ -334,7 +337,8 @@ impl DiskRing {
             assert!(offset.is_multiple_of(PAGE_SIZE as u64));
             assert!(length > 0 && length.is_multiple_of(PAGE_SIZE));
         }
-        let (offset, submitted_ns) = (region.device_offset(offset, length), os::boottime_ns());
+        let (offset, submitted_ns) =
+            (region.device_offset(offset, length), *self.turn_ns.get_or_insert_with(os::boottime_ns));
         let operation =
             RingOperation { device, id, submitted_ns, offset, length, done: 0, work, probe: None };
         let index = self.free.pop().unwrap_or_else(|| {
@@ -347,6 +351,7 @@ impl DiskRing {
 
     /// Passes on queued operations, up to `depth` for each device. The rest waits for a later turn.
     pub fn flush_submissions(&mut self) {
+        self.turn_ns = None;
         let depth = self.depth.min(IN_KERNEL_MAX / self.slots.len().max(1));
         for slot in 0..self.slots.len() {
             while self.slots[slot].in_kernel < depth
@@ -373,10 +378,11 @@ impl DiskRing {
 
     /// Appends the completed operations to `out`. Does not enter the kernel.
     pub fn completions(&mut self, out: &mut Vec<Completed>) {
+        let mut now_ns = None;
         while let Some((index, result)) = self.next_result() {
             let operation = self.operations[index as usize].as_ref().expect("the operation is in flight");
             self.slots[operation.device].in_kernel -= 1;
-            out.extend(self.on_result(index, result));
+            out.extend(self.on_result(index, result, *now_ns.get_or_insert_with(os::boottime_ns)));
         }
         if self.has_retired {
             self.free_retired_slots();
@@ -412,7 +418,7 @@ impl DiskRing {
     }
 
     /// Completes the operation, or queues its remainder after a short transfer.
-    fn on_result(&mut self, index: u32, result: i32) -> Option<Completed> {
+    fn on_result(&mut self, index: u32, result: i32, now_ns: u64) -> Option<Completed> {
         let operation = self.operations[index as usize].as_mut().expect("the operation is in flight");
         let backlog = &mut self.slots[operation.device].backlog;
         let is_flush = matches!(operation.work, Work::Flush | Work::Discard);
@@ -487,7 +493,7 @@ impl DiskRing {
                 Ok(DiskOk::Flushed)
             }
         };
-        let took_ns = os::boottime_ns().saturating_sub(operation.submitted_ns);
+        let took_ns = now_ns.saturating_sub(operation.submitted_ns);
         let completion = DiskCompletion { id: operation.id, result };
         Some(Completed { slot: operation.device, took_ns, completion })
     }

@@ -35,7 +35,7 @@ pub use slots::start;
 /// With this many sleeps in a period, the reactor's timer costs less than the calls that it saves.
 const BUSY_SLEEPS: u32 = 6;
 /// Tasks that keep waking each other get this many passes. Then their operations are submitted.
-const PASSES_MAX: u32 = 16;
+const PASSES_MAX: u32 = 18;
 
 thread_local! {
     static POLLS: Cell<u64> = const { Cell::new(0) };
@@ -107,7 +107,8 @@ impl Runtime {
         let mut has_completions = pin!(completions.readable(false));
         let mut period = Period::default();
         loop {
-            let mut is_idle = false;
+            // A pass may end by waking a task. So only a second one without a poll shows that none can run.
+            let mut quiet_passes = 0;
             for _ in 0..PASSES_MAX {
                 let polls = POLLS.get();
                 // monoio runs the queued tasks, then this one, and returns without a system call.
@@ -118,11 +119,12 @@ impl Runtime {
                 if let Poll::Ready(output) = self.monoio.block_on(pass) {
                     return output;
                 }
-                is_idle = POLLS.get() == polls;
-                if is_idle {
+                quiet_passes = if POLLS.get() == polls { quiet_passes + 1 } else { 0 };
+                if quiet_passes == 2 {
                     break;
                 }
             }
+            let is_idle = quiet_passes == 2;
             if period.needs_look(os::boottime_ns()) {
                 if !is_idle {
                     reactor.enter(false).expect("io_uring accepts submissions");

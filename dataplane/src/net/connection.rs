@@ -38,7 +38,7 @@ use super::stream::{self, Reader, Writer};
 use super::zero_copy::{self, Lender, Loan, Loans};
 use crate::disk::buffers::{BufferMut, BufferPool, Claim, Overflow};
 use crate::disk::driver::for_runtime;
-use crate::disk::monoio_buffers::{Gather, SharedGather};
+use crate::disk::monoio_buffers::SharedGather;
 use crate::disk::os;
 use crate::disk::reactor::Reactor;
 use crate::disk::runtime::spawn;
@@ -224,13 +224,13 @@ impl Connection {
         outbox: Outbox,
         memory: Memory,
         counters: Rc<Counters>,
-        mut on_frames: impl FnMut(Vec<Frame>),
+        mut on_frame: impl FnMut(Frame),
     ) -> ConnectionError {
         let keepalive = Rc::new(self.keepalive);
         let lender = Lender::new(counters.loans.clone(), memory.pool);
         spawn(write_frames(self.writer, outbox.clone(), counters.clone(), keepalive.clone(), lender));
         let mut receiver = self.receiver;
-        let reading = read_frames(&mut receiver, &memory, &counters, &mut on_frames);
+        let reading = read_frames(&mut receiver, &memory, &counters, &mut on_frame);
         let closing = async {
             while !outbox.0.closed.get() {
                 let look = async {
@@ -346,37 +346,26 @@ pub async fn receive_hello<R: AsyncReadRent>(receiver: &mut Receiver<R>) -> Resu
     Ok(Hello::decode(&payload)?)
 }
 
-/// Receives frames until the stream ends or fails. A batch is passed on before any wait for further data.
+/// Receives frames until the stream ends or fails.
 pub async fn read_frames<R: AsyncReadRent>(
     receiver: &mut Receiver<R>,
     memory: &Memory,
     counters: &Counters,
-    on_frames: &mut impl FnMut(Vec<Frame>),
+    on_frame: &mut impl FnMut(Frame),
 ) -> ConnectionError {
-    let mut batch = Vec::new();
     let mut head = Vec::new();
     loop {
-        let more = read_frame(receiver, memory, &mut head, &mut batch, on_frames).await;
+        let more = read_frame(receiver, memory, &mut head).await;
         counters.copied_bytes.set(counters.copied_bytes.get() + receiver.take_copied_bytes());
         match more {
             Ok(frame) => {
                 counters.frames_received.set(counters.frames_received.get() + 1);
                 let bytes = HEADER_SIZE + frame.header.payload_length as usize;
                 counters.received_bytes.set(counters.received_bytes.get() + bytes as u64);
-                batch.push(frame);
+                on_frame(frame);
             }
-            Err(error) => {
-                hand_over(&mut batch, on_frames);
-                return error;
-            }
+            Err(error) => return error,
         }
-    }
-}
-
-fn hand_over(batch: &mut Vec<Frame>, on_frames: &mut impl FnMut(Vec<Frame>)) {
-    if !batch.is_empty() {
-        // The next batch is probably as long, and then needs no copy to grow.
-        on_frames(std::mem::replace(batch, Vec::with_capacity(batch.len())));
     }
 }
 
@@ -384,18 +373,10 @@ async fn read_frame<R: AsyncReadRent>(
     receiver: &mut Receiver<R>,
     memory: &Memory,
     head: &mut Vec<u8>,
-    batch: &mut Vec<Frame>,
-    on_frames: &mut impl FnMut(Vec<Frame>),
 ) -> Result<Frame, ConnectionError> {
-    if !receiver.holds(HEADER_SIZE) {
-        hand_over(batch, on_frames);
-    }
     let bytes = receiver.array::<HEADER_SIZE>().await?.ok_or(ConnectionError::Ended)?;
     let header = Header::decode(&bytes)?;
     let shape = Shape::of(&header)?;
-    if !receiver.holds(shape.head() + shape.data) {
-        hand_over(batch, on_frames);
-    }
     receiver.expect_payload(shape.data);
     receiver.fill_vec(head, shape.head()).await?;
     if shape.data == 0 {
@@ -404,10 +385,7 @@ async fn read_frame<R: AsyncReadRent>(
     let claim = claim_of(header.opcode);
     let buffer = match memory.alloc(claim, shape.data) {
         Some(buffer) => buffer,
-        None if claim == Claim::Replication => {
-            hand_over(batch, on_frames);
-            memory.wait(shape.data).await
-        }
+        None if claim == Claim::Replication => memory.wait(shape.data).await,
         None => {
             receiver.skip(shape.data as u32).await?;
             return Ok(Frame::busy(header));
@@ -456,7 +434,7 @@ async fn write_frames(
     keepalive: Rc<Keepalive>,
     lender: Lender,
 ) {
-    let mut gather = Gather::default();
+    let mut batch = SharedGather::default();
     let (mut head, mut frames) = (Vec::new(), Vec::new());
     let queue = &outbox.0;
     while !queue.closed.get() {
@@ -471,17 +449,19 @@ async fn write_frames(
         let (mut bytes, mut held_bytes, mut has_large) = (0, 0, false);
         counters.sends.update(|sends| sends + 1);
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);
-        for frame in frames.drain(..) {
-            head.clear();
-            frame.encode_head(&mut head);
-            gather.push_head(&head);
-            bytes += head.len();
-            if let Some(data) = frame.data {
-                (bytes, held_bytes) = (bytes + data.len(), held_bytes + data.held_bytes());
-                has_large |= data.len() >= zero_copy::PAYLOAD_BYTES_MIN;
-                gather.push_data(data);
+        batch.fill(|gather| {
+            for frame in frames.drain(..) {
+                head.clear();
+                frame.encode_head(&mut head);
+                gather.push_head(&head);
+                bytes += head.len();
+                if let Some(data) = frame.data {
+                    (bytes, held_bytes) = (bytes + data.len(), held_bytes + data.held_bytes());
+                    has_large |= data.len() >= zero_copy::PAYLOAD_BYTES_MIN;
+                    gather.push_data(data);
+                }
             }
-        }
+        });
         counters.sent_bytes.set(counters.sent_bytes.get() + bytes as u64);
         // A larger batch may not fit the socket, and its rest must not wait.
         if bytes <= DEFERRED_BYTES_MAX {
@@ -489,14 +469,13 @@ async fn write_frames(
             writer.defer_next();
         }
         let may_lend = has_large && writer.plain().is_some_and(|socket| socket.ring().is_some());
-        let batch = SharedGather::seal(gather);
         if send_batch(&mut writer, &batch, may_lend.then(|| lender.lend(held_bytes)).flatten()).await.is_err()
         {
             // Closing wakes the reader, which reports the error of the broken socket.
             return outbox.close();
         }
         queue.is_deferred.set(false);
-        gather = batch.reuse();
+        batch.clear();
     }
 }
 

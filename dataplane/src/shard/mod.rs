@@ -91,9 +91,9 @@ use stores::BrokenStore;
 
 /// An event that a task of the shard's thread queues for the next turn.
 pub enum Event {
-    Frames {
+    Frame {
         connection: ConnectionId,
-        frames: Vec<Frame>,
+        frame: Frame,
     },
     Accepted {
         connection: ConnectionId,

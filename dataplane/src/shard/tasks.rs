@@ -222,8 +222,8 @@ impl Connections {
     pub async fn transfer(&self, connection: Connection, id: u64, outbox: Outbox) {
         let node = connection.hello.node;
         let error = connection
-            .run(outbox, self.memory.clone(), self.counters.clone(), |frames| {
-                self.handle.push(Event::Frames { connection: id, frames });
+            .run(outbox, self.memory.clone(), self.counters.clone(), |frame| {
+                self.handle.push(Event::Frame { connection: id, frame });
             })
             .await;
         if matches!(error, ConnectionError::Ended | ConnectionError::Closed) {

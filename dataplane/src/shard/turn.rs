@@ -45,11 +45,7 @@ impl Shard {
             return;
         }
         match event {
-            Event::Frames { connection, frames } => {
-                for frame in frames {
-                    self.on_frame(connection, frame);
-                }
-            }
+            Event::Frame { connection, frame } => self.on_frame(connection, frame),
             Event::Accepted { connection, hello, outbox } => self.on_accepted(connection, &hello, outbox),
             Event::Dialled { connection, peer, outbox, wanted } => {
                 self.on_dialled(connection, peer, outbox, &wanted);

@@ -224,9 +224,8 @@ impl VolumeClient {
 
     /// Enters a part of a request into that list. The node's own work has no client, and is left out.
     fn begin_wait(&self, context: &Context) -> Option<Wait<'_>> {
-        let since_ns = context.deadline_ns - context.client.timeout().as_nanos() as u64;
         let client = context.client.connection().get().filter(|_| context.urgency != Urgency::Background);
-        client.map(|_| self.waits.begin(context.volume, since_ns))
+        client.map(|_| self.waits.begin(context.volume, context.started_ns()))
     }
 
     /// Describes from the map why a volume could not be opened.
@@ -548,6 +547,10 @@ impl VolumeClient {
 }
 
 impl Context {
+    fn started_ns(&self) -> u64 {
+        self.deadline_ns - self.client.timeout().as_nanos() as u64
+    }
+
     /// Gives a write FUA if the next data process would not know of it. Returns whether it did.
     fn flush_unless_recorded(&self, operation: &mut GroupOperation) -> bool {
         use GroupOperation::{Write, WriteSectors, Zero};
@@ -641,7 +644,7 @@ impl Volumes for VolumeClient {
     async fn submit(&self, request: BlockRequest) -> Result<BlockReply, Code> {
         let context = self.admit(&request)?;
         let (offset, length) = (request.offset, request.length);
-        let started_ns = self.transport.now_ns();
+        let started_ns = context.started_ns();
         let range = (offset, length);
         let (stage, result) = match request.operation {
             BlockOperation::Read => (Stage::Read, self.read(&context, offset, length).await),

@@ -8,13 +8,15 @@ use std::time::Duration;
 use blkio::{Blkio, Blkioq, ReqFlags};
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
-use xsan_tests::cluster::node::{Part, Paused, node_name};
+use xsan_tests::cluster::node::{NodeOptions, Part, Paused, node_name};
 use xsan_tests::guests::vhost::{
     DEPTH, Data, Guest, VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
     VIRTIO_BLK_T_WRITE_ZEROES,
 };
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "vhost/costs.rs"]
+mod costs;
 #[path = "vhost/shards.rs"]
 mod shards;
 

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
 
 use io_uring::squeue::{Entry, Flags};
 use io_uring::{opcode, types::Fd};
@@ -39,14 +40,16 @@ const fn send_flags(wake: Wake) -> i32 {
     libc::MSG_NOSIGNAL | if matches!(wake, Wake::Deferred) { libc::MSG_DONTWAIT } else { 0 }
 }
 
-fn message_of(buffers: &impl IoVecBuf) -> Box<libc::msghdr> {
-    // SAFETY: zeroes are a valid header without an address and without control data.
-    let mut message: Box<libc::msghdr> = Box::new(unsafe { std::mem::zeroed() });
-    (message.msg_iov, message.msg_iovlen) = (buffers.read_iovec_ptr().cast_mut(), buffers.read_iovec_len());
-    message
-}
-
 impl Reactor {
+    fn message_of(&self, buffers: &impl IoVecBuf) -> Box<libc::msghdr> {
+        let spare = self.0.borrow_mut().spare_messages.pop();
+        // SAFETY: zeroes are a valid header without an address and without control data.
+        let mut message = spare.unwrap_or_else(|| Box::new(unsafe { std::mem::zeroed() }));
+        (message.msg_iov, message.msg_iovlen) =
+            (buffers.read_iovec_ptr().cast_mut(), buffers.read_iovec_len());
+        message
+    }
+
     pub async fn receive<T: IoBufMut>(&self, socket: RawFd, mut buffer: T) -> BufResult<usize, T> {
         let entry = opcode::Recv::new(Fd(socket), buffer.write_ptr(), buffer.bytes_total() as u32).build();
         // SAFETY: `IoBufMut` promises these bytes, at an address that does not move.
@@ -72,12 +75,13 @@ impl Reactor {
         buffers: T,
         wake: Wake,
     ) -> BufResult<usize, T> {
-        let message = message_of(&buffers);
+        let message = self.message_of(&buffers);
         let entry =
             opcode::SendMsg::new(Fd(socket), &raw const *message).flags(send_flags(wake) as u32).build();
         // SAFETY: the header is boxed, and `IoVecBuf` promises vectors and bytes that do not move.
         let operation = unsafe { self.start(single(entry, wake), (buffers, message), None) };
-        let (result, (buffers, _)) = operation.result().await;
+        let (result, (buffers, message)) = operation.result().await;
+        self.0.borrow_mut().spare_messages.push(message);
         (result, buffers)
     }
 
@@ -89,7 +93,7 @@ impl Reactor {
         buffers: SharedGather,
         on_release: impl FnOnce(Release) + 'static,
     ) -> io::Result<usize> {
-        let message = message_of(&buffers);
+        let message = self.message_of(&buffers);
         let send = opcode::SendMsgZc::new(Fd(socket), &raw const *message).ioprio(REPORT_USAGE);
         let entry = send.flags(libc::MSG_NOSIGNAL as u32).build();
         let on_end = move |sent: i32, usage: i32| {
@@ -107,14 +111,16 @@ impl Reactor {
 
     /// Waits until an eventfd is readable, and resets it. The read itself never waits: it may fail with `WouldBlock`.
     pub async fn read_counter(&self, eventfd: &Rc<File>) -> io::Result<usize> {
-        let (file, mut counter) = (Fd(eventfd.as_raw_fd()), Box::new([0u8; 8]));
+        /// Only the kernel uses it.
+        static COUNTER: AtomicU64 = AtomicU64::new(0);
+        let file = Fd(eventfd.as_raw_fd());
         let entry = opcode::PollAdd::new(file, libc::POLLIN as u32).build();
         let read =
-            opcode::Read::new(file, counter.as_mut_ptr(), 8).offset(NO_OFFSET).rw_flags(libc::RWF_NOWAIT);
+            opcode::Read::new(file, COUNTER.as_ptr().cast(), 8).offset(NO_OFFSET).rw_flags(libc::RWF_NOWAIT);
         let entry = entry.flags(Flags::IO_LINK | Flags::SKIP_SUCCESS);
         let staged = Staged { entry, linked: Some(read.build()), wake: Wake::AtOnce };
-        // SAFETY: the counter is boxed. The kernel looks up the descriptor of the read late, so the file stays open too.
-        unsafe { self.start(staged, (counter, Rc::clone(eventfd)), None) }.result().await.0
+        // SAFETY: the counter is static. The kernel looks up the descriptor of the read late, so the file stays open too.
+        unsafe { self.start(staged, Rc::clone(eventfd), None) }.result().await.0
     }
 
     /// Adds one to an eventfd.

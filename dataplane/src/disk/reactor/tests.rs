@@ -141,15 +141,15 @@ fn buffers_that_were_sent_in_place_stay_allocated_until_the_kernel_releases_them
         // The peer reads nothing, so the last sends stay in the own socket.
         let (mut sends, mut expected) = (0, Vec::new());
         while releases.get() == sends {
-            let (mut data, mut gather) = (pool.alloc(128 << 10).unwrap(), Gather::default());
+            let (mut data, mut shared) = (pool.alloc(128 << 10).unwrap(), SharedGather::default());
             data.fill(sends as u8);
-            gather.push_data(data.freeze());
+            shared.fill(|gather| gather.push_data(data.freeze()));
             let releases = Rc::clone(&releases);
             let on_release = move |release| {
                 assert_eq!(release, Release::Copied, "loopback copies");
                 releases.update(|count| count + 1);
             };
-            let sent = reactor.send_in_place(own.as_raw_fd(), SharedGather::seal(gather), on_release).await;
+            let sent = reactor.send_in_place(own.as_raw_fd(), shared, on_release).await;
             expected.resize(expected.len() + sent.unwrap(), sends as u8);
             sends += 1;
             sleep(Duration::from_millis(50)).await;

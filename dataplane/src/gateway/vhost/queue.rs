@@ -32,10 +32,11 @@ use super::inflight::QueueInflight;
 use super::job::Job;
 use super::memory::{GuestMap, Memory};
 use super::notify::{Call, Kick};
-use super::request::Request;
+use super::request::{Operation, Request};
 use super::stop::Stop;
 use super::unanswered::Unanswered;
 use crate::disk::polling::Poller;
+use crate::disk::reactor::Reactor;
 use crate::disk::runtime::spawn;
 use crate::net::notify::Notify;
 use crate::volume::request::{Client, Volumes};
@@ -43,6 +44,9 @@ use crate::volume::request::{Client, Volumes};
 /// A guest may send this many signals or requests without effect before the queue pauses.
 const IDLE_EVENTS_MAX: u32 = 64;
 const PAUSE: Duration = Duration::from_millis(1);
+/// The devices get this many reads before the queue takes more, so that they work at the same time as the core.
+/// Writes would lose more by their smaller batches.
+const READS_AT_ONCE: u32 = 8;
 
 /// The properties of a ring when it starts.
 pub struct QueueSetup {
@@ -182,9 +186,9 @@ impl<V: Volumes> Queue<V> {
     }
 
     async fn take_all(self: &Rc<Self>, kick: &Kick, opened: &Rc<Opened<V>>) -> Result<(), QueueError> {
-        let (mut idle_events, poller) = (0, Poller::of_thread());
+        let (mut idle_events, poller, reactor) = (0, Poller::of_thread(), Reactor::of_thread());
         loop {
-            let mut has_taken = false;
+            let (mut has_taken, mut reads) = (false, 0);
             self.ring.borrow_mut().disable_notification(self.memory.borrow().map())?;
             while !self.is_over()
                 && let Some(head) = self.next_request()?
@@ -194,11 +198,17 @@ impl<V: Volumes> Queue<V> {
                 if let Some(inflight) = &self.inflight {
                     inflight.on_taken(head);
                 }
-                if self.begin(head, opened).await {
+                if self.begin(head, opened, &mut reads).await {
                     idle_events = 0;
                 } else {
                     idle_events += 1;
                     pause_after(&mut idle_events).await;
+                }
+                if let Some(reactor) =
+                    reactor.as_ref().filter(|_| reads >= READS_AT_ONCE && self.offered.get() > 0)
+                {
+                    reads = 0;
+                    reactor.round().await;
                 }
             }
             if self.is_over() {
@@ -272,8 +282,8 @@ impl<V: Volumes> Queue<V> {
         Ok(Some(head))
     }
 
-    /// Starts one request. Returns whether it does any I/O.
-    async fn begin(self: &Rc<Self>, head: u16, opened: &Rc<Opened<V>>) -> bool {
+    /// Starts one request. Counts it in `reads` if it is one. Returns whether it does any I/O.
+    async fn begin(self: &Rc<Self>, head: u16, opened: &Rc<Opened<V>>, reads: &mut u32) -> bool {
         self.unfinished.set(self.unfinished.get() + 1);
         let memory = Arc::clone(&self.memory.borrow());
         let (table, size) = {
@@ -281,7 +291,10 @@ impl<V: Volumes> Queue<V> {
             (GuestAddress(ring.desc_table()), ring.size())
         };
         match Request::read(memory.map(), table, size, head) {
-            Ok(request) => Job::start(Rc::clone(self), Rc::clone(opened), memory, head, request).await,
+            Ok(request) => {
+                *reads = reads.saturating_add(matches!(request.operation, Ok(Operation::Read { .. })).into());
+                Job::start(Rc::clone(self), Rc::clone(opened), memory, head, request).await
+            }
             Err(_) => {
                 // The request has no place for a status.
                 self.answer(memory.map(), head, 0);

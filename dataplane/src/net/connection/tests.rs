@@ -63,8 +63,8 @@ fn frames_of_every_size_come_back_in_order() {
             let outbox = Outbox::default();
             let echo = outbox.clone();
             connection
-                .run(outbox, memory(pool), echo_counters, |frames| {
-                    frames.into_iter().for_each(|frame| echo.push(frame));
+                .run(outbox, memory(pool), echo_counters, |frame| {
+                    echo.push(frame);
                     echo.wake();
                 })
                 .await;
@@ -88,15 +88,13 @@ fn frames_of_every_size_come_back_in_order() {
         send_some(0);
         let closer = outbox.clone();
         let error = connection
-            .run(outbox, memory(pool), counters.clone(), move |frames| {
-                for frame in frames {
-                    let number = received.get();
-                    assert_eq!(frame.header.request_id, number);
-                    let data = frame.data.as_deref().unwrap_or_default();
-                    assert_eq!(data.len(), pages(number) * PAGE_SIZE);
-                    assert!(data.iter().all(|byte| *byte == number as u8));
-                    received.set(number + 1);
-                }
+            .run(outbox, memory(pool), counters.clone(), move |frame| {
+                let number = received.get();
+                assert_eq!(frame.header.request_id, number);
+                let data = frame.data.as_deref().unwrap_or_default();
+                assert_eq!(data.len(), pages(number) * PAGE_SIZE);
+                assert!(data.iter().all(|byte| *byte == number as u8));
+                received.set(number + 1);
                 send_some(received.get());
                 if received.get() == COUNT {
                     closer.close();
@@ -190,10 +188,8 @@ fn a_request_without_a_buffer_is_passed_on_as_busy_and_later_frames_are_complete
         let (outbox, received) = (Outbox::default(), RefCell::new(Vec::new()));
         let closer = outbox.clone();
         connection
-            .run(outbox, memory(pool), Rc::default(), |frames| {
-                received
-                    .borrow_mut()
-                    .extend(frames.iter().map(|frame| (frame.header.request_id, frame.header.status)));
+            .run(outbox, memory(pool), Rc::default(), |frame| {
+                received.borrow_mut().push((frame.header.request_id, frame.header.status));
                 if received.borrow().len() == 2 {
                     closer.close();
                 }
