@@ -347,7 +347,7 @@ impl VolumeClient {
         &self,
         context: &Context,
         mut operation: GroupOperation,
-        failed: &Cell<Option<Code>>,
+        failed: Option<&Cell<Option<Code>>>,
     ) -> Result<Reply, Code> {
         let key = operation.key().expect("flushes, which have no key, are not carried out here");
         context.check_client()?;
@@ -359,7 +359,7 @@ impl VolumeClient {
         let mut is_local =
             matches!(operation, GroupOperation::Read { .. }) && context.urgency != Urgency::Background;
         loop {
-            if let Some(code) = failed.get() {
+            if let Some(code) = failed.and_then(Cell::get) {
                 return Err(code);
             }
             let route = self.locate(context, &mut operation)?;
@@ -398,7 +398,7 @@ impl VolumeClient {
                 Err(Code::Moved) if self.on_moved(context, key, route) => {}
                 Err(code) => {
                     retried = Some((retried.map_or(sent_ns, |(first_ns, _)| first_ns), code));
-                    self.pause_waiting(&mut backoff, context, code, wait.as_ref()).await?;
+                    Box::pin(self.pause_waiting(&mut backoff, context, code, wait.as_ref())).await?;
                 }
             }
         }
@@ -471,7 +471,7 @@ impl VolumeClient {
                 let (this, failed) = (self.clone(), failed.clone());
                 let context = Context { deadline_ns: self.deadline_ns(&context.client), ..context.clone() };
                 in_flight.push_back(spawn(async move {
-                    let result = this.carry_out(&context, operation, &failed).await;
+                    let result = this.carry_out(&context, operation, Some(&failed)).await;
                     failed.set(failed.get().or(result.as_ref().err().copied()));
                     result
                 }));
@@ -483,18 +483,14 @@ impl VolumeClient {
         }
     }
 
-    /// Carries out the operation of a request that has only one part.
-    async fn carry_out_one(&self, context: &Context, operation: GroupOperation) -> Result<Reply, Code> {
-        self.carry_out(context, operation, &Cell::new(None)).await
-    }
-
     async fn read(&self, context: &Context, offset: u64, length: u64) -> Result<BlockReply, Code> {
         let parts = split::read(context.address, offset, length);
         if let [part] = &parts[..] {
-            let segment = part.segment(self.carry_out_one(context, part.operation()).await?)?;
+            let segment = part.segment(self.carry_out(context, part.operation(), None).await?)?;
             return Ok(BlockReply::Data(Segments::from_buf([segment])));
         }
-        let replies = self.carry_out_all(context, parts.iter().map(ReadPart::operation), PARTS_MAX).await?;
+        let replies =
+            Box::pin(self.carry_out_all(context, parts.iter().map(ReadPart::operation), PARTS_MAX)).await?;
         let segments = parts.iter().zip(replies).map(|(part, reply)| part.segment(reply));
         segments.collect::<Result<_, _>>().map(BlockReply::Data)
     }
@@ -509,11 +505,37 @@ impl VolumeClient {
         let fua = self.dirty.with(context.volume, |dirty| dirty.begin_write()) || fua;
         let mut parts = split::write(context.address, offset, &data, fua);
         if parts.len() == 1 {
-            self.carry_out_one(context, parts.remove(0)).await?;
+            self.carry_out(context, parts.remove(0), None).await?;
         } else {
-            self.carry_out_all(context, parts, PARTS_MAX).await?;
+            Box::pin(self.carry_out_all(context, parts, PARTS_MAX)).await?;
         }
         Ok(BlockReply::Done)
+    }
+
+    /// Carries out a request that is neither a read nor a write.
+    async fn carry_out_rare(
+        &self,
+        context: &Context,
+        range: (u64, u64),
+        operation: BlockOperation,
+    ) -> (Stage, Result<BlockReply, Code>) {
+        match operation {
+            BlockOperation::WriteZeroes { fua, no_hole } => {
+                let zeroing = if no_hole { Zeroing::Provisioned } else { Zeroing::Hole };
+                (Stage::Zero, self.zero(context, range, zeroing, fua).await)
+            }
+            BlockOperation::Trim { fua } => {
+                (Stage::Zero, self.zero(context, range, Zeroing::Trim, fua).await)
+            }
+            BlockOperation::Flush => (Stage::Flush, self.flush(context).await),
+            BlockOperation::BlockStatus { extents_max, since } => {
+                (Stage::BlockStatus, self.extents(context, range, extents_max, since).await)
+            }
+            BlockOperation::ListBlocks { since } => {
+                (Stage::BlockStatus, self.list_blocks(context, range.0, since).await)
+            }
+            BlockOperation::Read | BlockOperation::Write { .. } => unreachable!("`submit` carries these out"),
+        }
     }
 
     async fn zero(
@@ -645,26 +667,13 @@ impl Volumes for VolumeClient {
         let context = self.admit(&request)?;
         let (offset, length) = (request.offset, request.length);
         let started_ns = context.started_ns();
-        let range = (offset, length);
         let (stage, result) = match request.operation {
             BlockOperation::Read => (Stage::Read, self.read(&context, offset, length).await),
             BlockOperation::Write { data, fua } => {
                 (Stage::Write, self.write(&context, offset, data, fua).await)
             }
-            BlockOperation::WriteZeroes { fua, no_hole } => {
-                let zeroing = if no_hole { Zeroing::Provisioned } else { Zeroing::Hole };
-                (Stage::Zero, self.zero(&context, range, zeroing, fua).await)
-            }
-            BlockOperation::Trim { fua } => {
-                (Stage::Zero, self.zero(&context, range, Zeroing::Trim, fua).await)
-            }
-            BlockOperation::Flush => (Stage::Flush, self.flush(&context).await),
-            BlockOperation::BlockStatus { extents_max, since } => {
-                (Stage::BlockStatus, self.extents(&context, range, extents_max, since).await)
-            }
-            BlockOperation::ListBlocks { since } => {
-                (Stage::BlockStatus, self.list_blocks(&context, offset, since).await)
-            }
+            // The future of each request is as large as its largest step, and is copied. So rare steps are boxed.
+            other => Box::pin(self.carry_out_rare(&context, (offset, length), other)).await,
         };
         let now_ns = self.transport.now_ns();
         self.minimums.on_done(request.volume, context.iops_min, started_ns, now_ns);

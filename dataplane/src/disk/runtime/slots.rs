@@ -38,7 +38,9 @@ pub(super) fn forget() {
 #[inline]
 pub fn start<F: Future<Output = ()> + 'static>(make: impl FnOnce() -> F) {
     let slot = idle_slot();
-    slot.request.borrow_mut().set(Some(make()));
+    let mut request = slot.request.borrow_mut();
+    // SAFETY: an idle slot has `None`, so nothing is moved or leaked. `Pin::set` would build the future elsewhere first.
+    unsafe { std::ptr::write(request.as_mut().get_unchecked_mut(), Some(make())) };
     if let Some(waker) = slot.waker.take() {
         waker.wake_by_ref();
         slot.waker.set(Some(waker));
