@@ -44,9 +44,7 @@ pub fn pool_file(cluster: &Cluster) -> Result<()> {
 
 pub fn copies(cluster: &Cluster) -> Result<()> {
     cluster.create_volume("disk", &BYTES.to_string(), 3)?;
-    println!(
-        "\nwrites over NBD at depth 8: bytes that all nodes copy on receipt in user space, for each 1,000"
-    );
+    println!("\nwrites over NBD at depth 8: bytes that all nodes copy in user space, for each 1,000");
     let (uri, sizes) = (cluster.uri(0, "disk"), ["4k", "32k", "64k", "1m"]);
     let measured = in_turns(3, &sizes, |block_size| {
         let before = cluster.control().counter("copied_bytes")?;
