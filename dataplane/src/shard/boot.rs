@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use xsan_common::config::{ConfigError, NodeConfig};
 use xsan_common::rates::tenants::Tenants;
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{BootId, Incarnation, ShardIndex, StoreId};
+use xsan_formats::ids::{BootId, Incarnation, ShardIndex};
 use xsan_formats::{map, proto};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Directory, Guard, Trust, certificates};
@@ -89,7 +89,6 @@ struct ShardPlan {
     inherited: Inherited,
     incarnation: Incarnation,
     failures: Failures,
-    failed_before: Arc<BTreeSet<StoreId>>,
     lease_until_ns: Arc<AtomicU64>,
     ledger: Arc<Ledger>,
     guard: Guard,
@@ -163,7 +162,6 @@ impl Process {
         let guard = open_trust(&config)?;
         let scratch = opening::scratch()?;
         let mut set = DeviceSet::new(config.clone(), cores.clone(), failures.clone(), scratch)?;
-        let failed_before = Arc::new(set.failed_before().map_err(path_error)?);
         let (device_commands, commands) = mpsc::channel();
         let process = map::DataProcess {
             incarnation,
@@ -191,7 +189,6 @@ impl Process {
                 inherited: std::mem::take(&mut inherited),
                 incarnation,
                 failures: failures.clone(),
-                failed_before: failed_before.clone(),
                 lease_until_ns: lease_until_ns.clone(),
                 ledger: ledger.clone(),
                 guard: guard.clone(),

@@ -17,12 +17,10 @@ mod replace;
 mod returns;
 mod survey;
 
-use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use xsan_common::config::{Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
+use xsan_common::config::{self, Device as Listed, DeviceChanges, Identities, KnownDevice, NodeConfig};
 use xsan_formats::disk::superblock::Extent;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{ClusterId, NodeId, ShardIndex, StoreId};
@@ -181,18 +179,30 @@ impl DeviceSet {
         })
     }
 
-    /// The stores that may lack writes after an earlier failure, with all others on the devices that have failed.
+    /// Records an earlier failure of a device for all its stores. The process may have ended before idle ones noticed it.
     ///
     /// # Errors
-    /// The data directory is not readable.
-    pub fn failed_before(&self) -> io::Result<BTreeSet<StoreId>> {
-        let recorded = self.failures.failed_before()?;
-        let devices =
-            self.identities.known.iter().filter(|known| known.store_ids().any(|id| recorded.contains(&id)));
-        let with_cache = self.failures.failed_with_cache()?;
-        let caches = self.caches.iter().filter(|cache| cache.journals().any(|id| with_cache.contains(&id)));
-        Ok(&recorded
-            | &devices.flat_map(KnownDevice::store_ids).chain(caches.flat_map(Cache::journals)).collect())
+    /// The data directory is not usable.
+    fn spread_failures(&self) -> Result<(), BootError> {
+        let spread = || {
+            let (recorded, with_cache) = (self.failures.failed_before()?, self.failures.failed_with_cache()?);
+            let devices = self
+                .identities
+                .known
+                .iter()
+                .filter(|known| known.store_ids().any(|id| recorded.contains(&id)));
+            let caches =
+                self.caches.iter().filter(|cache| cache.journals().any(|id| with_cache.contains_key(&id)));
+            let journals = Vec::from_iter(caches.flat_map(Cache::journals));
+            let stores = devices.flat_map(KnownDevice::store_ids).chain(journals.iter().copied());
+            stores.filter(|id| !recorded.contains(id)).try_for_each(|id| self.failures.record_earlier(id))?;
+            // The record of a removed store stays, and must not put the later stores of its cache in doubt.
+            journals
+                .iter()
+                .filter_map(|id| with_cache.get(id))
+                .try_for_each(|file| config::replace(file, b""))
+        };
+        spread().map_err(|source| BootError::Path { path: self.config.cluster.data_dir.clone(), source })
     }
 
     /// Gives up the device at this path, which has left the list.

@@ -15,7 +15,7 @@
 //! - While a removed device is erased, a file names its path. The next incarnation finishes that erasure.
 //! - One more file names the last incarnation that flushed all stores when it stopped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -172,15 +172,10 @@ impl Failures {
         Ok(self.earlier()?.into_iter().map(|(store, _)| store).collect())
     }
 
-    /// Those of `failed_before` whose cache device has failed.
-    pub fn failed_with_cache(&self) -> io::Result<BTreeSet<StoreId>> {
+    /// Those of `failed_before` whose cache device has failed, each with its record. An empty record is that of the store alone.
+    pub fn failed_with_cache(&self) -> io::Result<BTreeMap<StoreId, PathBuf>> {
         let is_of_cache = |file: &Path| std::fs::read(file).is_ok_and(|content| content == OF_CACHE);
-        Ok(self
-            .earlier()?
-            .into_iter()
-            .filter(|(_, file)| is_of_cache(file))
-            .map(|(store, _)| store)
-            .collect())
+        Ok(self.earlier()?.into_iter().filter(|(_, file)| is_of_cache(file)).collect())
     }
 
     /// Removes the records of earlier failures of the `known` stores, after the cluster has learned of them.

@@ -1,7 +1,8 @@
 //! One probe of a TCP port, on a new connection. `xsan_protocol::probe` has its bytes.
 //!
 //! Invariant: a probe fails only if the kernel lacks an acknowledgement, a wrong answer arrives, or an announced echo does not.
-//! The peer's kernel acknowledges packets however busy its process is, so load never fails a probe.
+//! The peer's kernel acknowledges packets however busy its process is. So load fails only a probe whose server stalls
+//! between announcement and echo, and a verdict needs several failures in a row.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};

@@ -9,7 +9,7 @@ use monoio::time::{sleep, timeout};
 use super::*;
 use crate::disk::buffers::BufferPool;
 use crate::disk::driver::Driver;
-use crate::disk::monoio_buffers::{Gather, SharedGather};
+use crate::disk::monoio_buffers::SharedGather;
 use crate::disk::os;
 use crate::disk::runtime::{Runtime, spawn};
 

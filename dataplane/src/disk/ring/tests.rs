@@ -206,8 +206,8 @@ fn a_partial_transfer_continues_with_the_rest(driver: Driver) {
     ring.submit(0, DiskAction::Write { id: 5, device: CAPACITY, offset: 0, parts: parts.into() });
     // The test plays the kernel: it takes the entry and moves three of the six pages.
     let index = ring.slots[0].backlog.pop_front().unwrap();
-    assert!(ring.on_result(index, 3 * PAGE_SIZE as i32).is_none());
-    assert!(ring.on_result(index, -libc::EAGAIN).is_none());
+    assert!(ring.on_result(index, 3 * PAGE_SIZE as i32, 0).is_none());
+    assert!(ring.on_result(index, -libc::EAGAIN, 0).is_none());
     ring.slots[0].backlog.pop_back();
     let mut out = Vec::new();
     ring.drain(&mut out).unwrap();
@@ -229,7 +229,7 @@ fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
             DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: smallvec![filled(pool, 1, 1)] },
         );
         let index = ring.slots[0].backlog.pop_front().unwrap();
-        let completion = ring.on_result(index, result).unwrap().completion;
+        let completion = ring.on_result(index, result, 0).unwrap().completion;
         let errno = if result < 0 { -result } else { libc::EIO };
         assert_eq!(completion.result.unwrap_err(), DiskError { errno });
     }

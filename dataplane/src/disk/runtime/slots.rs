@@ -1,8 +1,7 @@
 //! Slots: tasks that carry out one request after the other. So a request needs no allocation.
 //!
 //! Each kind of future has slots of its own. A thread keeps as many as it has needed at once, up to `IDLE_MAX`.
-//!
-//! Invariant: requests begin in the order of the calls of [`start`], like spawned tasks.
+//! Requests usually begin in the order of the calls of [`start`]. A waker of an earlier request may change that.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

@@ -81,16 +81,18 @@ pub(super) fn scratch() -> Result<&'static BufferPool, BootError> {
 
 /// Returns the work of the thread. Its argument has the buffers for opening.
 fn opener(plan: &mut ShardPlan, shard_pool: &'static BufferPool) -> impl FnOnce(&'static BufferPool) + use<> {
-    let (plans, failures, failed_before) = (
-        plan.stores.take().expect("a shard has one opener"),
-        plan.failures.clone(),
-        plan.failed_before.clone(),
-    );
+    let (plans, failures) = (plan.stores.take().expect("a shard has one opener"), plan.failures.clone());
+    let open = move |plans, scratch| {
+        let failed_before = failures.failed_before();
+        let failed_before = failed_before
+            .map_err(|source| BootError::System { what: "reading the records of failures", source })?;
+        Ok((stores::open(plans, &failures, scratch)?, failed_before))
+    };
     let (shard, inbox, main) = (plan.shard, plan.mesh.inbox(), plan.ready.clone());
-    move |scratch| match plans.recv().map(|plans| stores::open(plans, &failures, scratch)) {
+    move |scratch| match plans.recv().map(|plans| open(plans, scratch)) {
         // The main thread exits, because a device cannot be used.
         Err(_) => {}
-        Ok(Ok(mut opened)) => {
+        Ok(Ok((mut opened, failed_before))) => {
             // Otherwise the shard would wait for the allocation of the pages when it registers its buffers.
             shard_pool.populate();
             let ready = Ready {

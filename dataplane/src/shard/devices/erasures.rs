@@ -2,14 +2,17 @@
 //!
 //! A failed store is never erased, because an operator may want to rescue its data.
 //!
-//! Invariant: an erasure that a kill has interrupted ends before the next incarnation registers.
+//! Invariant: an erasure that a kill has interrupted ends before the next incarnation registers, unless its disk is missing.
 
 use std::path::Path;
 use std::sync::Arc;
 
+use xsan_formats::error::Code;
 use xsan_formats::ids::StoreId;
 
 use super::DeviceSet;
+use super::changes::refused;
+use super::look::Seen;
 use crate::disk::device::{DeviceOptions, FileDevice};
 use crate::disk::region::Region;
 use crate::shard::boot::BootError;
@@ -40,23 +43,34 @@ impl DeviceSet {
         }
     }
 
-    /// Finishes the erasures of an earlier incarnation. A store that the node still has is removed again later.
+    /// Finishes the erasures of an earlier incarnation. That of a missing disk waits for a later start.
     pub(super) fn finish_erasures(&mut self) {
         for (id, path) in self.failures.erasures() {
-            if self.identities.with_id(id).is_none()
-                && let Err(error) = self.finish_erasure(id, &path)
-            {
-                tracing::error!(code = error.code().number(), "a removed device keeps its data: {error}");
+            if self.identities.with_id(id).is_some() {
+                self.failures.end_erasure(id);
+            } else if let Err(error) = self.finish_erasure(id, &path) {
+                tracing::error!(code = error.code().number(), "a removed device may keep its data: {error}");
             }
-            self.failures.end_erasure(id);
         }
     }
 
     fn finish_erasure(&mut self, id: StoreId, last: &Path) -> Result<(), BootError> {
+        self.erase_journal(id);
         // The superblock that has the id is erased last.
-        let is_there = self.look(last)?.id() == Some(id);
-        let Some(path) = is_there.then(|| last.to_owned()).or_else(|| self.search(id, last).ok()) else {
-            return Ok(());
+        let seen = self.look(last)?;
+        let path = match if seen.id() == Some(id) { Ok(last.to_owned()) } else { self.search(id, last) } {
+            Ok(path) => path,
+            // They may be copies.
+            Err(suspects) if !suspects.is_empty() => {
+                return refused(&suspects[0], Code::StoreMissing, format!("still has store {id}; erase it"));
+            }
+            Err(_) if matches!(seen, Seen::Absent | Seen::Unreadable(_)) && !self.is_own_file(last) => {
+                return refused(last, Code::StoreMissing, seen.describe());
+            }
+            Err(_) => {
+                self.failures.end_erasure(id);
+                return Ok(());
+            }
         };
         let file = Arc::new(FileDevice::open(&DeviceOptions::new(path))?);
         self.erase_removed(id, &Region::whole(&file))

@@ -68,6 +68,11 @@ impl DeviceSet {
     pub(super) fn identify(&self, may_create: bool) -> Result<Identified, BootError> {
         let (mut entries, mut changes) = (self.look_at_entries(may_create)?, self.changes.clone());
         let mut lacking = self.identities.known.clone();
+        // A kill may come between a removal from the list and that of the identity.
+        let is_listed = |path: &Path| entries.iter().any(|entry| is_same(&entry.listed.path, path));
+        for (id, _) in self.failures.erasures().into_iter().filter(|(_, path)| !is_listed(path)) {
+            lacking.retain(|known| known.id != Some(id));
+        }
         for entry in &mut entries {
             let index = lacking.iter().position(|known| known.id.is_some() && known.id == entry.seen.id());
             entry.holder = index.map(|index| lacking.remove(index));

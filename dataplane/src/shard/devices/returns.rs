@@ -302,6 +302,7 @@ impl DeviceManager {
         let found = self.set.open_for(&listed, Use::Open(id))?;
         self.set.caches[index] =
             self.set.read_cache(&listed, found.file, &found.superblock.expect("it has the id"))?;
+        self.set.spread_failures()?;
         self.on_restored(&listed.path);
         Ok(())
     }
@@ -330,7 +331,7 @@ impl DeviceManager {
             opened.push(open.or_else(|broken| refused(path, Code::StoreCorrupt, broken.problem))?);
         }
         let is_trusted = self.set.capacities[index].released.is_empty()
-            && self.set.failed_before().is_ok_and(|stores| !stores.contains(&plans[0].id));
+            && self.set.failures.failed_before().is_ok_and(|stores| !stores.contains(&plans[0].id));
         for (open, shard) in opened.into_iter().zip(self.set.capacities[index].shards.clone()) {
             let store = open.for_map(shard, !is_trusted);
             let damage = map::DamagedStore { store: store.id, intact_groups: open.recovered.intact_groups() };

@@ -134,6 +134,7 @@ impl DeviceSet {
                 self.changes = changes;
             }
             self.change_identities(|stored| *stored = identities)?;
+            self.spread_failures()?;
             self.finish_erasures();
         }
         for (index, (listed, found)) in capacities.into_iter().enumerate() {

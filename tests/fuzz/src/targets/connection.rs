@@ -253,7 +253,7 @@ fn receive(bytes: &[u8], pool: &'static BufferPool) -> anyhow::Result<(Vec<Frame
             receiver.grow(64 * 1024);
         }
         let memory = Memory { pool, overflow: Rc::default() };
-        read_frames(&mut receiver, &memory, &Counters::default(), &mut |frames| received.extend(frames)).await
+        read_frames(&mut receiver, &memory, &Counters::default(), &mut |frame| received.push(frame)).await
     })
     .map(|error| (received, error))
 }

@@ -17,7 +17,7 @@ fn ssd_and_hdd() -> (Host, Vec<StoreId>) {
 }
 
 impl Host {
-    fn rename(&self, from: &str, to: &str) {
+    pub(super) fn rename(&self, from: &str, to: &str) {
         fs::rename(self.path(from), self.path(to)).expect("it moves");
     }
 

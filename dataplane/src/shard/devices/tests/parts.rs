@@ -122,6 +122,9 @@ fn an_interrupted_erasure_ends_at_the_next_start_unless_the_store_is_still_liste
     zero_superblocks(&host, parts[1]);
     assert!(has_superblock(&host, &parts[2]));
     host.config.storage.devices.remove(0);
+    host.rename("fast", "away");
+    host.ids().expect("it opens without the disk");
+    host.rename("away", "fast");
     assert_eq!(host.ids().expect("it opens"), ids[3..]);
     assert!(!parts.iter().any(|part| has_superblock(&host, part)) && host.failures().erasures().is_empty());
 }
@@ -133,8 +136,8 @@ fn a_recorded_failure_counts_for_all_stores_of_its_device() {
     host.add("other", Role::Capacity, Media::Ssd);
     let ids = host.ids().expect("empty devices");
     host.failures().record_earlier(ids[1]).expect("it writes");
-    let (set, _) = host.survey("c", 1, 1).expect("it opens");
-    assert_eq!(Vec::from_iter(set.failed_before().expect("it reads")), ids[..3]);
+    host.ids().expect("it opens");
+    assert_eq!(Vec::from_iter(host.failures().failed_before().expect("it reads")), ids[..3]);
 }
 
 #[test]
@@ -144,9 +147,13 @@ fn only_a_recorded_failure_of_a_cache_counts_for_all_its_journals() {
     for (is_of_cache, count) in [(false, 1), (true, 2)] {
         let earlier = Failures::new(host.config.cluster.data_dir.clone(), Incarnation(99));
         earlier.record(ids[0], is_of_cache).expect("it writes");
-        let (set, _) = host.survey("c", 1, 1).expect("it opens");
-        assert_eq!(set.failed_before().expect("it reads").len(), count);
+        host.ids().expect("it opens");
+        assert_eq!(host.failures().failed_before().expect("it reads").len(), count);
     }
+    // The first store never registers again.
+    host.failures().forget_earlier(&[ids[1]].into()).expect("it writes");
+    host.ids().expect("it opens");
+    assert_eq!(host.failures().failed_before().expect("it reads"), [ids[0]].into());
 }
 
 #[test]
