@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use xsan_dataplane::stats::allocations::Allocator;
+use xsan_dataplane::disk::allocations::Allocator;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

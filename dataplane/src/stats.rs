@@ -6,7 +6,6 @@
 use hdrhistogram::Histogram;
 use xsan_formats::{latency, proto};
 
-pub mod allocations;
 pub mod slow;
 pub mod volumes;
 

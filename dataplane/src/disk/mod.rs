@@ -1,5 +1,6 @@
 //! Devices, their buffers, and the ring and runtime of a shard, which carry out [`crate::io::DiskAction`]s.
 
+pub mod allocations;
 pub mod buffers;
 pub mod cipher;
 pub mod crc;

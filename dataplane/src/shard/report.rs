@@ -8,13 +8,13 @@ use xsan_formats::ids::{BlockKey, GroupId, Layer, Version, VolumeId};
 use xsan_formats::proto;
 
 use super::{BrokenStore, Devices, Question, Report, Shard};
-use crate::disk::os;
 use crate::disk::polling::Poller;
 use crate::disk::write_cache::WriteCache;
+use crate::disk::{allocations, os};
 use crate::gateway::vhost::Gateway;
 use crate::replication;
 use crate::stats::volumes::AllVolumes;
-use crate::stats::{Counter, Stage, Stats, allocations};
+use crate::stats::{Counter, Stage, Stats};
 use crate::store::{Store, StoreSpace};
 
 /// Shortest interval between two reports of the stores' used space.

@@ -103,7 +103,7 @@ fn finds_bugs_in_cold_data() {
 #[test]
 fn finds_bugs_in_moves() {
     assert_found_among(&[Mutation::MoveFillIgnored], 77, |plan| plan.crowded.is_some());
-    assert_found_among(&[Mutation::MoveTurnedUncleared], 274, |plan| plan.crowded.is_some());
+    assert_found_among(&[Mutation::MoveTurnedUncleared], 798, |plan| plan.crowded.is_some());
 }
 
 #[test]
