@@ -28,6 +28,7 @@ use xsan_protocol::grpc::Boxed;
 use xsan_protocol::ids::{ClusterId, MapVersion, NodeId};
 use xsan_protocol::proto;
 
+use super::campaigns::Campaigns;
 use super::channels::Channels;
 use super::log_store::LogStore;
 use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
@@ -110,6 +111,7 @@ pub struct RaftHandle {
     state: watch::Receiver<Arc<ClusterState>>,
     sleep: Arc<Mutex<Sleep>>,
     contact: LeaderContact,
+    pub(super) campaigns: Campaigns,
     switches: Switches,
     log_busy: super::log_writer::Busy,
     /// Closed when no task of openraft uses the network any more.
@@ -136,7 +138,9 @@ impl RaftHandle {
             let former = offline::former_cluster(&store, cluster)?.map(|former| former.digest());
             let awaited = former.filter(|former| !state.borrow().nodes().was_cluster(*former));
             let switches = Switches::new(awaited.is_some());
+            let campaigns = Campaigns::new(timing);
             let network = Network {
+                campaigns: campaigns.clone(),
                 node: u64::from(node.0),
                 channels: channels.clone(),
                 switches: switches.clone(),
@@ -160,6 +164,7 @@ impl RaftHandle {
                 state,
                 sleep,
                 contact,
+                campaigns,
                 switches,
                 log_busy,
                 network_users,

@@ -18,6 +18,7 @@
 //! Source: Ongaro, "Consensus: Bridging Theory and Practice", 2014.
 
 pub mod addresses;
+mod campaigns;
 pub mod channels;
 pub mod clock;
 pub mod encoding;

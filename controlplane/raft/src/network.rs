@@ -28,6 +28,7 @@ use xsan_protocol::checksum::crc64;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto;
 
+use super::campaigns::Campaigns;
 use super::channels::MESSAGE_BYTES_MAX;
 pub use super::channels::{Channels, Client};
 use super::pipeline::{self, Progress};
@@ -57,6 +58,7 @@ pub struct Network {
     pub node: u64,
     pub channels: Channels,
     pub switches: Switches,
+    pub campaigns: Campaigns,
     /// Every client has a clone. So the sender learns when all tasks that use clients have ended.
     pub in_use: watch::Receiver<()>,
 }
@@ -201,6 +203,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> CallResult<VoteResponse<TypeConfig>> {
+        if !self.network.campaigns.try_ask(&rpc, std::time::Instant::now()) {
+            return Err(NetworkError::new(&std::io::Error::other("another node begins an election")).into());
+        }
         let send = |mut client: Client, request| async move { client.pre_vote(request).await };
         self.call(RPCTypes::Vote, &rpc, option.soft_ttl(), send).await
     }

@@ -109,7 +109,12 @@ impl Receiver {
 
     pub async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer {
         let request = self.decode(request, decode_vote)?;
-        self.answer(self.handle.raft().pre_vote(request).await)
+        let mut result = self.handle.raft().pre_vote(request.clone()).await;
+        if let Ok(answer) = &mut result {
+            answer.vote_granted =
+                answer.vote_granted && self.handle.campaigns.try_grant(&request, std::time::Instant::now());
+        }
+        self.answer(result)
     }
 
     pub async fn append_entries(&self, request: Request<RaftMessage>) -> Answer {

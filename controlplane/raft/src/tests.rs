@@ -95,6 +95,9 @@ mod timed {
         let address = silent.local_addr().expect("the socket is bound").to_string();
         let (_, in_use) = tokio::sync::watch::channel(());
         let mut network = Network {
+            campaigns: crate::campaigns::Campaigns::new(xsan_control_core::timing::RaftTiming::new(
+                std::time::Duration::ZERO,
+            )),
             switches: super::standing::Switches::new(false),
             node: 1,
             channels: Channels::new(&ClusterId::default()),

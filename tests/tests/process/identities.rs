@@ -70,7 +70,9 @@ fn disks_that_change_their_names_keep_their_stores_and_others_are_left_alone() -
 
     cluster.stop_node(0)?;
     fs::rename(&b, &away)?;
-    for (byte, problem) in [(7, "holds data of an unknown kind"), (0, "is empty")] {
+    for (byte, problem) in
+        [(7, "holds data of an unknown kind"), (0, "is empty or has lost its first blocks")]
+    {
         fs::write(&b, vec![byte; 1 << 20])?;
         File::options().write(true).open(&b)?.set_len(DEVICE_BYTES)?;
         start(&mut cluster, &[])?;

@@ -48,6 +48,8 @@ fn a_request_that_waits_and_its_broken_link_are_named() {
     let checked = cluster.cli(&["network", "check"]).unwrap();
     let faults = [
         "node-001 cannot reach node-002 on TCP 8080, 9100: small packets pass, large ones do not",
+        // The same packets are the replies on the connections of the other node.
+        "node-002 cannot reach node-001 on TCP 8080, 9100: small packets pass, large ones do not",
         "node-001 cannot reach node-003 on TCP 8080: no answer",
     ];
     assert!(
@@ -56,7 +58,7 @@ fn a_request_that_waits_and_its_broken_link_are_named() {
     );
     assert_eq!(
         checked.stdout.matches("cannot").count(),
-        2,
+        faults.len(),
         "node-003 is asked through node-002: {checked:?}"
     );
     cluster.switch().set(0, 1, Link { closed: Some(Ports::Data), ..Link::default() });
