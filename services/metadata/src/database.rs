@@ -12,11 +12,14 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use redb::{CompactionError, ReadOnlyTable, ReadableDatabase, StorageBackend, TableDefinition};
+use redb::{
+    CompactionError, ReadOnlyTable, ReadableDatabase, ReadableTableMetadata, StorageBackend, TableDefinition,
+};
 use tokio::runtime::Handle;
 use xsan_meta_core::limits::PAGE;
 use xsan_meta_core::{Base, Changes};
 
+use crate::reserve;
 use crate::runner::Failure;
 use crate::volume::{CHUNK_BYTES, Volume};
 
@@ -25,7 +28,7 @@ const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const SPARE: TableDefinition<(), u64> = TableDefinition::new("spare");
 /// Memory for the pages of one store.
 const CACHE_BYTES: usize = 256 << 20;
-/// The file is compacted when deletions have freed this much, and this part of it. So the copying costs less than they did.
+/// A compaction is tried when deletions have freed this much, and this part of the file. So it costs less than they did.
 const GAIN_BYTES_MIN: u64 = 2 << 20;
 const GAIN_PART: u64 = 8;
 /// That much must have been free for this long. A file that grows again soon is slower to fill than one that has stayed.
@@ -43,6 +46,8 @@ pub struct Database {
     spare_bytes: AtomicU64,
     /// The part of `spare_bytes` that the last compaction has not freed.
     settled_bytes: AtomicU64,
+    /// The keys that the last commit has changed.
+    last_keys: AtomicU64,
     /// The time since which a compaction would gain enough.
     gainful_since: Mutex<Option<Instant>>,
     /// The snapshot that the service reads.
@@ -61,6 +66,12 @@ fn failed(error: impl Into<redb::Error>) -> Failure {
     Failure::Database(error.into())
 }
 
+/// The size of the pages of a table. This reads them all.
+pub fn live_bytes(table: &impl ReadableTableMetadata) -> Result<u64, Failure> {
+    let stats = table.stats().map_err(failed)?;
+    Ok(stats.stored_bytes() + stats.metadata_bytes() + stats.fragmented_bytes())
+}
+
 impl Database {
     /// Blocks, like all other calls.
     pub fn open(volume: Arc<Volume>, runtime: Handle) -> Result<Self, Failure> {
@@ -69,13 +80,14 @@ impl Database {
         let file = File { volume: Arc::clone(&volume), runtime: runtime.clone(), unsynced };
         let redb =
             redb::Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(failed)?;
-        let (spare_bytes, settled_bytes, gainful_since, base) = Default::default();
+        let (spare_bytes, settled_bytes, last_keys, gainful_since, base) = Default::default();
         let database = Self {
             redb: RwLock::new(redb),
             volume,
             runtime,
             spare_bytes,
             settled_bytes,
+            last_keys,
             gainful_since,
             base,
         };
@@ -116,6 +128,10 @@ impl Database {
 
     /// Returns the next base, once the changes are on stable media.
     pub fn commit(&self, changes: &Changes) -> Result<Snapshot, Failure> {
+        let last_keys = self.last_keys.swap(changes.iter().count() as u64, Ordering::Relaxed);
+        if reserve::must_free_first(self.runtime.block_on(self.volume.file_bytes()), last_keys) {
+            self.write(&Changes::default())?;
+        }
         self.write(changes)?;
         let spare = self.spare_bytes();
         let gained = spare.saturating_sub(self.settled_bytes.fetch_min(spare, Ordering::Relaxed));
@@ -164,15 +180,21 @@ impl Database {
     ///
     /// redb does so only without readers. So the service reads a copy in memory meanwhile, which must fit.
     fn compact(&self) -> Result<(), Failure> {
+        let give_up = || self.settled_bytes.store(self.spare_bytes(), Ordering::Relaxed);
         let (mut copy, mut bytes) = (BTreeMap::new(), 0);
         for record in self.table()?.range::<&[u8]>(..).map_err(failed)? {
             let (key, value) = record.map_err(failed)?;
             bytes += key.value().len() + value.value().len() + COPY_OVERHEAD_BYTES;
             if bytes > COPY_BYTES_MAX {
-                self.settled_bytes.store(self.spare_bytes(), Ordering::Relaxed);
+                give_up();
                 return Ok(());
             }
             copy.insert(key.value().to_vec(), Bytes::copy_from_slice(value.value()));
+        }
+        let live_bytes = live_bytes(&self.table()?)?;
+        if !reserve::is_worth_compacting(self.runtime.block_on(self.volume.file_bytes()), live_bytes) {
+            give_up();
+            return Ok(());
         }
         let Some(base) = self.base.lock().unwrap_or_else(PoisonError::into_inner).upgrade() else {
             return Ok(());

@@ -12,6 +12,7 @@ mod host;
 mod notifier;
 mod problems;
 mod quotas;
+mod reserve;
 mod runner;
 mod stats;
 mod volume;

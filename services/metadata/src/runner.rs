@@ -238,7 +238,9 @@ impl Driver {
             self.stats.on_busy(woken.elapsed());
             let first = inbox.recv_timeout(service.next_turn().saturating_sub(now().boot)).ok();
             woken = Instant::now();
-            service.set_budget(self.volume.budget_bytes(self.database.spare_bytes()));
+            let (budget_bytes, keys_max) = self.volume.budget(self.database.spare_bytes());
+            service.set_budget(budget_bytes);
+            service.set_keys_max(keys_max);
             service.set_level(self.surroundings.link.level());
             if self.database.is_compaction_due() {
                 service.want_checkpoint();

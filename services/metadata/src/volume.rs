@@ -6,7 +6,7 @@
 //! 20 MiB       file of the database, then the reserve
 //! ```
 //!
-//! The volume is thin. Zeroes are written ahead of the file's last used page, so that a full cluster can still delete.
+//! The volume is thin. Zeroes are written ahead of the file (`reserve`), so that a full cluster can still delete.
 //! A snapshot takes over this space. The ring is then written again, and checkpoints wait while the cluster is full.
 //!
 //! Invariants
@@ -16,7 +16,7 @@
 //! - The database has never written at or behind `provisioned_bytes`.
 
 use std::io;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,6 +31,7 @@ use xsan_protocol::error::Code;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
 
+use crate::reserve;
 use crate::runner::Failure;
 
 const MAGIC: [u8; 8] = *b"XSANMETA";
@@ -38,17 +39,10 @@ const FORMAT: u32 = 1;
 const RING_START: u64 = 4 << 20;
 const RING_BYTES: u64 = 16 << 20;
 const FILE_START: u64 = RING_START + RING_BYTES;
-/// Bounds of the reserve, which is an eighth of the used part of the file.
-const RESERVE_BYTES_MIN: u64 = 32 << 20;
-const RESERVE_BYTES_MAX: u64 = 256 << 20;
 /// The reserve grows in steps of this size.
 const RESERVE_STEP_BYTES: u64 = 8 << 20;
-/// New data that may wait for a checkpoint. A record takes up to twice its size, so half of the reserve stays.
-const BUDGET_BYTES: u64 = RESERVE_BYTES_MIN / 4;
-/// Bounds of the same while the reserve is incomplete.
-const SHORT_BUDGET_BYTES: RangeInclusive<u64> = 16 << 10..=1 << 20;
-/// The last part of the reserve serves only deletions.
-const DELETION_BYTES: u64 = RESERVE_BYTES_MIN / 4;
+/// The most by which it grows while a checkpoint waits.
+const RESERVE_TURN_BYTES: u64 = 256 << 20;
 /// Longest request.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 /// Requests of one transfer in flight.
@@ -91,8 +85,10 @@ pub struct Volume {
     salt: u64,
     /// As it is on the volume. The lock also orders the changes of the file.
     superblock: tokio::sync::Mutex<Superblock>,
-    /// The size of the reserve while the cluster is too full to complete it, else `u64::MAX`.
-    short_bytes: AtomicU64,
+    /// The length of the file at the last extension of the reserve.
+    reserved_for: AtomicU64,
+    /// The cluster is too full to complete the reserve.
+    is_short: AtomicBool,
     /// A checkpoint waits for space.
     is_stuck: AtomicBool,
     /// From this offset on, superblock and ring may share their space with a snapshot.
@@ -135,7 +131,8 @@ impl Volume {
             disk: Mutex::new(Some(disk)),
             salt,
             superblock,
-            short_bytes: AtomicU64::new(u64::MAX),
+            reserved_for: AtomicU64::new(found.file_bytes.get()),
+            is_short: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             shared_from: AtomicU64::new(FILE_START),
             ring_writes: Default::default(),
@@ -143,8 +140,8 @@ impl Volume {
         };
         if found.has_database == 0 {
             (found.file_bytes, found.used_bytes, found.provisioned_bytes) =
-                (0.into(), 0.into(), RESERVE_BYTES_MIN.into());
-            volume.write_zeroes(RING_START..FILE_START + RESERVE_BYTES_MIN).await?;
+                (0.into(), 0.into(), reserve::BYTES_MIN.into());
+            volume.write_zeroes(RING_START..FILE_START + reserve::BYTES_MIN).await?;
         }
         // The last write of the predecessor may not have reached stable media.
         volume.save(&mut *volume.superblock.lock().await, found).await?;
@@ -233,10 +230,11 @@ impl Volume {
             .iter()
             .map(|(offset, bytes)| offset + bytes.len() as u64)
             .fold(known.used_bytes.get(), u64::max);
-        self.provision(&mut known, end).await?;
+        self.provision(&mut known, file_bytes, end).await?;
         while known.provisioned_bytes.get() < end {
+            self.is_stuck.store(true, Ordering::Relaxed);
             tokio::time::sleep(SPACE_RETRY).await;
-            self.provision(&mut known, end).await?;
+            self.provision(&mut known, file_bytes, end).await?;
         }
         let new = Superblock { file_bytes: file_bytes.into(), used_bytes: end.into(), ..*known };
         if new != *known {
@@ -291,7 +289,7 @@ impl Volume {
     pub async fn shrink_file(&self, file_bytes: u64) -> Result<(), DiskError> {
         let mut known = self.superblock.lock().await;
         let (used, provisioned) = (known.used_bytes.get(), known.provisioned_bytes.get());
-        let kept = provisioned.min(with_reserve(file_bytes));
+        let kept = provisioned.min(reserve::end_of(file_bytes));
         let shorter = Superblock { file_bytes: file_bytes.into(), ..*known };
         self.save(&mut known, shorter).await?;
         let zeroes = vec![0; CHUNK_BYTES as usize];
@@ -312,9 +310,15 @@ impl Volume {
         if new == *known { Ok(()) } else { self.save(&mut known, new).await }
     }
 
-    /// Extends the reserve behind `used_bytes`, as far as the cluster has space.
-    async fn provision(&self, known: &mut Superblock, used_bytes: u64) -> Result<(), DiskError> {
-        let (start, wanted) = (known.provisioned_bytes.get(), with_reserve(used_bytes));
+    /// Extends the reserve of a file of this length, as far as the cluster has space.
+    async fn provision(
+        &self,
+        known: &mut Superblock,
+        file_bytes: u64,
+        used_bytes: u64,
+    ) -> Result<(), DiskError> {
+        let start = known.provisioned_bytes.get();
+        let wanted = reserve::end_of(file_bytes).min(start.max(used_bytes) + RESERVE_TURN_BYTES);
         let mut end = start;
         while end < wanted {
             let next = wanted.min(end + RESERVE_STEP_BYTES);
@@ -324,8 +328,8 @@ impl Volume {
                 Err(error) => return Err(error),
             }
         }
-        let short_bytes = if end < wanted { end.saturating_sub(used_bytes) } else { u64::MAX };
-        self.short_bytes.store(short_bytes, Ordering::Relaxed);
+        self.reserved_for.store(file_bytes, Ordering::Relaxed);
+        self.is_short.store(end < wanted, Ordering::Relaxed);
         if end > start {
             self.save(known, Superblock { provisioned_bytes: end.into(), ..*known }).await
         } else {
@@ -333,15 +337,16 @@ impl Volume {
         }
     }
 
-    /// The argument of `Service::set_budget`. Deletions have freed `spare_bytes` within the file.
-    pub fn budget_bytes(&self, spare_bytes: u64) -> u64 {
-        match self.short_bytes.load(Ordering::Relaxed) {
-            _ if self.is_stuck.load(Ordering::Relaxed) => 0,
-            u64::MAX => BUDGET_BYTES,
-            DELETION_BYTES.. if spare_bytes / 2 >= *SHORT_BUDGET_BYTES.start() => {
-                (spare_bytes / 2).min(*SHORT_BUDGET_BYTES.end())
-            }
-            _ => 0,
+    /// The arguments of `Service::set_budget` and `set_keys_max`. Deletions have freed `spare_bytes` within the file.
+    pub fn budget(&self, spare_bytes: u64) -> (u64, usize) {
+        let file_bytes = self.reserved_for.load(Ordering::Relaxed);
+        if self.is_stuck.load(Ordering::Relaxed) {
+            // Only deletions can give the cluster space, so the log takes as many as it can.
+            (0, usize::MAX)
+        } else if self.is_short.load(Ordering::Relaxed) {
+            (reserve::short_budget_bytes(spare_bytes), reserve::short_keys_max(file_bytes))
+        } else {
+            (reserve::budget_bytes(file_bytes), usize::MAX)
         }
     }
 
@@ -354,8 +359,8 @@ impl Volume {
                 .or_else(|error| if error.code() == Code::StorageFull { Ok(()) } else { Err(error) });
             let provisioned = async {
                 let mut known = self.superblock.lock().await;
-                let used_bytes = known.used_bytes.get();
-                self.provision(&mut known, used_bytes).await
+                let Superblock { file_bytes, used_bytes, .. } = *known;
+                self.provision(&mut known, file_bytes.get(), used_bytes.get()).await
             };
             if unshared.is_err() || provisioned.await.is_err() {
                 // A write without a clear answer must not be followed by others.
@@ -364,8 +369,4 @@ impl Volume {
             let _ = tokio::time::timeout(interval, self.snapshots.notified()).await;
         }
     }
-}
-
-fn with_reserve(used_bytes: u64) -> u64 {
-    (used_bytes + (used_bytes / 8).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)).next_multiple_of(CHUNK_BYTES)
 }

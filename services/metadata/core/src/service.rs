@@ -108,6 +108,7 @@ pub struct Service<C> {
     checkpoint: (Duration, u64),
     is_checkpoint_wanted: bool,
     budget_bytes: u64,
+    keys_max: usize,
     runs: BTreeMap<u32, u64>,
     level: FeatureLevel,
     /// The last answer of the voters, and the time of its arrival.
@@ -149,6 +150,7 @@ impl<C> Service<C> {
             checkpoint: (now, checkpoint.log_offset),
             is_checkpoint_wanted: false,
             budget_bytes: u64::MAX,
+            keys_max: usize::MAX,
             runs: BTreeMap::new(),
             level: FeatureLevel::FIRST,
             clocks: None,
@@ -193,6 +195,15 @@ impl<C> Service<C> {
         self.budget_bytes = bytes;
     }
 
+    /// Limits the keys of a checkpoint, each of which may copy a page of the database. Beyond it, all changes are delayed.
+    pub const fn set_keys_max(&mut self, count: usize) {
+        self.keys_max = count;
+    }
+
+    fn has_keys_max(&self) -> bool {
+        self.tables.recent_keys() >= self.keys_max
+    }
+
     /// Names the run of each node's xsan-meta. The sessions of other runs end sooner.
     pub fn set_runs(&mut self, runs: BTreeMap<u32, u64>) {
         self.runs = runs;
@@ -221,7 +232,7 @@ impl<C> Service<C> {
 
     fn room(&self) -> Room {
         match self.budget_bytes {
-            _ if self.log.is_overloaded() => Room::Overloaded,
+            _ if self.log.is_overloaded() || self.has_keys_max() => Room::Overloaded,
             0 => Room::Full,
             budget if self.log.pending_bytes() >= budget => Room::Tight,
             _ => Room::Free,
@@ -358,7 +369,8 @@ impl<C> Service<C> {
     fn maybe_checkpoint(&mut self, now: Duration) {
         let is_tight = self.budget_bytes != 0 && self.log.pending_bytes() >= self.budget_bytes / 2;
         let is_old = now >= self.checkpoint.0 + CHECKPOINT_INTERVAL;
-        let is_due = self.log.is_crowded() || self.log.is_needed() && (is_tight || is_old);
+        let is_due =
+            self.log.is_crowded() || self.has_keys_max() || self.log.is_needed() && (is_tight || is_old);
         if (std::mem::take(&mut self.is_checkpoint_wanted) || is_due) && !self.tables.is_frozen() {
             self.checkpoint = (now, self.log.end());
             self.actions.push(Action::Checkpoint(self.tables.freeze(self.log.end())));
@@ -397,7 +409,7 @@ impl<C> Service<C> {
             self.snapshot_used = self.snapshot_used.and(Some(now.boot));
         }
         // The space of a snapshot is never used again, so it needs no reclaiming.
-        if self.log.is_overloaded() || self.snapshot_used.is_some() {
+        if self.room() == Room::Overloaded || self.snapshot_used.is_some() {
             (self.reclaim.0, self.sweep.0) =
                 (self.reclaim.0.max(now.boot + TICK), self.sweep.0.max(now.boot + TICK));
         }

@@ -87,6 +87,11 @@ impl Tables {
         }
     }
 
+    /// The number of keys that the next checkpoint will change.
+    pub fn recent_keys(&self) -> usize {
+        self.recent.0.len()
+    }
+
     /// Whether a checkpoint is being written.
     pub const fn is_frozen(&self) -> bool {
         self.frozen.is_some()

@@ -89,17 +89,17 @@ class SmallObjects(Cases):
         """Returns the keys that fit."""
         def put(first):
             with contextlib.closing(http.client.HTTPConnection(ENDPOINTS[0].removeprefix("http://"))) as connection:
-                for number in itertools.count(first, 16):
+                for number in itertools.count(first, 32):
                     connection.request("PUT", f"/one/{name}{number}", data)
                     answer = connection.getresponse()
                     answer.read()
                     if answer.status != 200:
                         self.assertEqual(answer.status, 507)
-                        return [f"{name}{number}" for number in range(first, number, 16)]
+                        return [f"{name}{number}" for number in range(first, number, 32)]
 
         data = random.Random(size).randbytes(size)
-        with ThreadPoolExecutor(16) as pool:
-            return [key for keys in pool.map(put, range(16)) for key in keys]
+        with ThreadPoolExecutor(32) as pool:
+            return [key for keys in pool.map(put, range(32)) for key in keys]
 
     def delete(self, keys):
         for start in range(0, len(keys), 1000):
@@ -110,7 +110,7 @@ class SmallObjects(Cases):
         """The space of objects in the database stayed in use, and so did the gaps between others."""
         # Requests without signatures are several times cheaper for Python.
         s3.put_bucket_acl(Bucket="one", ACL="public-read-write")
-        ballast = [f"ballast{number}" for number in range(8)]
+        ballast = [f"ballast{number}" for number in range(6)]
         for key in ballast:
             s3.put_object(Bucket="one", Key=key, Body=random.Random(7).randbytes(16 * MIB))
         tiny = self.fill("tiny", 4000)

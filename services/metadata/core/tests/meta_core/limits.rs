@@ -172,3 +172,24 @@ fn puts_beyond_the_budget_wait_for_the_checkpoint() {
     assert_eq!(harness.get("a", None), Err(Code::ObjectNotFound));
     harness.send::<Put>(requests[2].clone()).unwrap();
 }
+
+/// Scattered deletions could copy more pages of the database than a full cluster had room for.
+#[test]
+fn deletions_beyond_the_keys_of_a_checkpoint_wait_for_it() {
+    let mut harness = Harness::new();
+    ["a", "b"].into_iter().for_each(|key| drop(harness.put(key, "text")));
+    harness.rest();
+    harness.service.set_keys_max(1);
+    let deletion =
+        |key: &str| Delete { deletions: vec![Deletion { key: key.into(), version: None, rule: None }] };
+    let [first, second] = ["a", "b"].map(|key| harness.request(deletion(key)));
+    let second = Request { done_below: first.number, ..second };
+    for request in [first, second.clone()] {
+        harness.service.on_request(harness.now, (), request).unwrap();
+    }
+    harness.settle();
+    let refusals = harness.answers.drain(..).filter(|answer| matches!(answer, Body::Refusal(_)));
+    assert!(matches!(&Vec::from_iter(refusals)[..], [Body::Refusal(one)] if one.reason() == Code::Busy));
+    harness.send::<Delete>(second).unwrap();
+    assert_eq!(harness.counts().0, 0);
+}
