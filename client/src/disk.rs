@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, BufReader, BufWriter};
 use tokio::net::UnixStream;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use xsan_protocol::error::Code;
 use xsan_protocol::grpc::Boxed;
@@ -65,6 +65,8 @@ const CONNECT_WAIT: Duration = Duration::from_secs(3);
 /// Longest wait until the volume is attached.
 const OPEN_WAIT: Duration = Duration::from_secs(45);
 
+/// Size of the buffer of each direction. Longer data passes it.
+const BUFFER_BYTES: usize = 64 << 10;
 /// Longest wait for an answer. A node answers within 40 s, at least with an error.
 const REQUEST_WAIT: Duration = Duration::from_secs(60);
 
@@ -159,8 +161,21 @@ type Reader = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 struct Connection {
-    writer: Arc<tokio::sync::Mutex<Writer>>,
+    writer: Arc<tokio::sync::Mutex<BufWriter<Writer>>>,
+    /// The writer's buffer has requests, see `send::flush_batches`.
+    unsent: Arc<Notify>,
     pending: Arc<Mutex<Pending>>,
+}
+
+impl Connection {
+    async fn disconnect(&self) {
+        let send = async {
+            let writer = Arc::clone(&self.writer).lock_owned().await;
+            send::whole(writer, &header(DISCONNECT, 0, 0).encode(0), &[], true).await
+        };
+        // The server notices the end of the connection in any case. The next flush then fails again.
+        let _ = timeout(DISCONNECT_WAIT, send).await;
+    }
 }
 
 impl fmt::Debug for Disk {
@@ -291,13 +306,16 @@ impl Disk {
         name: &str,
         since: Option<&str>,
     ) -> Result<Self, DiskError> {
-        let mut reader = BufReader::with_capacity(64 << 10, reader);
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
         let negotiated = timeout(OPEN_WAIT, negotiate(&mut reader, &mut writer, name, since)).await;
         let opened = negotiated.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let Opened { size_bytes, flags, contexts } = opened;
         let pending = Arc::new(Mutex::new(Pending { next_cookie: 1, requests: Some(HashMap::new()) }));
-        tokio::spawn(receive(reader, Arc::clone(&pending)));
-        let connection = Arc::new(Connection { writer: Arc::new(tokio::sync::Mutex::new(writer)), pending });
+        let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
+        let (writer, unsent) = (Arc::new(tokio::sync::Mutex::new(writer)), Arc::new(Notify::new()));
+        let flushing = send::flush_batches(Arc::downgrade(&writer), Arc::clone(&unsent));
+        tokio::spawn(exchange(reader, flushing, Arc::clone(&pending)));
+        let connection = Arc::new(Connection { writer, unsent, pending });
         Ok(Self { connection, contexts, address: None, size_bytes, is_read_only: flags & READ_ONLY != 0 })
     }
 
@@ -400,16 +418,19 @@ impl Disk {
         let exchange = async {
             let writer = Arc::clone(&self.connection.writer).lock_owned().await;
             let (done, answer) = oneshot::channel();
-            let cookie = {
+            let (cookie, is_alone) = {
                 let mut pending = lock(&self.connection.pending);
                 let cookie = pending.next_cookie;
                 pending.next_cookie += 1;
                 let answer = Answer { data, ..Answer::default() };
                 let requests = pending.requests.as_mut().ok_or_else(broken)?;
                 requests.insert(cookie, Request { cookie, offset: header.offset, answer, done });
-                cookie
+                (cookie, requests.len() == 1)
             };
-            send::whole(writer, &header.encode(cookie), payload).await?;
+            send::whole(writer, &header.encode(cookie), payload, is_alone).await?;
+            if !is_alone {
+                self.connection.unsent.notify_one();
+            }
             answer.await.unwrap_or_else(|_| Err(broken()))
         };
         // A node that disappears never closes its connections.
@@ -424,22 +445,14 @@ impl Disk {
 
     /// Closes the connection, if no clone uses it.
     pub async fn close(self) {
-        let Ok(connection) = Arc::try_unwrap(self.connection) else { return };
-        if let Ok(mut writer) = connection.writer.try_lock() {
-            // The server notices the end of the connection in any case.
-            let _ = writer.write_all(&header(DISCONNECT, 0, 0).encode(0)).await;
-            let _ = writer.flush().await;
+        if let Ok(connection) = Arc::try_unwrap(self.connection) {
+            connection.disconnect().await;
         }
     }
 
     /// Tells the gateway that the volume is closed, also for all clones. That ends error 364.
     pub async fn disconnect(&self) {
-        let send = async {
-            let writer = Arc::clone(&self.connection.writer).lock_owned().await;
-            send::whole(writer, &header(DISCONNECT, 0, 0).encode(0), &[]).await
-        };
-        // Otherwise the next flush fails again.
-        let _ = timeout(DISCONNECT_WAIT, send).await;
+        self.connection.disconnect().await;
     }
 }
 
@@ -479,9 +492,14 @@ async fn bounded(reader: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, DiskE
     Ok(bytes)
 }
 
-/// Receives replies until the connection ends. All requests in flight then fail.
-async fn receive(mut reader: Reader, pending: Arc<Mutex<Pending>>) {
-    while receive_one(&mut reader, &pending).await.is_ok() {}
+/// Receives replies and sends batches until the connection ends. All requests in flight then fail.
+async fn exchange(mut reader: Reader, flushing: impl Future<Output = ()>, pending: Arc<Mutex<Pending>>) {
+    let receiving = async { while receive_one(&mut reader, &pending).await.is_ok() {} };
+    tokio::select! {
+        biased;
+        () = receiving => {}
+        () = flushing => {}
+    }
     lock(&pending).requests = None;
 }
 

@@ -83,6 +83,10 @@ impl AsyncWrite for Closing {
         Pin::new(&mut self.half).poll_write_vectored(cx, data)
     }
 
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
         Pin::new(&mut self.half).poll_flush(cx)
     }

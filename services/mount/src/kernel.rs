@@ -7,7 +7,7 @@ use fuser::{InitFlags, KernelConfig};
 use rustix::mount::{UnmountFlags, unmount};
 
 /// Longest request: the kernel's limit for its pages.
-const REQUEST_MAX: u32 = 1 << 20;
+pub const REQUEST_MAX: u32 = 1 << 20;
 /// The limit for reads ahead, asynchronous requests and closes counts for the whole mount. So those of one file that
 /// waits must not reach it.
 const BACKGROUND_MAX: u16 = u16::MAX;

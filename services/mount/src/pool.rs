@@ -12,7 +12,8 @@
 //! - `locks`, `server`: locks of byte ranges, which hold on all hosts
 //! - `holds`: the holds of guests outside libvirt
 //! - `handles`, `scan`: all open files, and those that a program will open next
-//! - `fs`: the kernel's requests
+//! - `channel`, `loops`: the kernel's requests about content
+//! - `fs`: its other requests
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write};
@@ -31,12 +32,13 @@ use xsan_common::process::{exit, notify, open_files};
 use xsan_protocol::error::Code;
 
 mod calls;
-mod eager;
+mod channel;
 mod file;
 mod fs;
 mod handles;
 mod holds;
 mod locks;
+mod loops;
 mod mount;
 mod names;
 mod records;

@@ -13,6 +13,7 @@ use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
 use xsan_tests::cluster::node::program;
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::guests::pool::{Host, call};
+use xsan_tests::load::fio::{Job, Target};
 use xsan_tests::support::process::{Handle, Running};
 use xsan_tests::support::tools::run;
 use xsan_tests::support::wait::{Look, until};
@@ -147,6 +148,47 @@ fn an_open_file_outlives_its_node() {
     }
     drop(file);
     assert!(host.server.wait(SETTLE_DEADLINE).unwrap().success() && !host.path("").exists());
+}
+
+/// Full batches start the worker's further loops, and share one with the requests that wait.
+#[test]
+fn a_deep_queue_keeps_its_data_beside_a_file_that_waits() {
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    let [deep, slow] = ["deep", "slow"].map(|name| host.path(name));
+    [&deep, &slow].into_iter().for_each(|path| create(path).set_len(24 << 20).unwrap());
+    cluster.run("volume qos images/slow --iops-max 10").unwrap();
+    let job = |path, size| Job { target: Target::File(path), depth: 256, ..Job::verified("", 0, size, 1) };
+    thread::scope(|scope| {
+        // These writes would take ten minutes.
+        let waiting = scope.spawn(|| {
+            Job { block_size: "4k", ..job(&slow, 24 << 20) }.run(&cluster.directory().join("slow.json"))
+        });
+        expect(false, || cluster.control().volume("images/slow").unwrap().attached.is_empty());
+        job(&deep, 24 << 20).run(&cluster.directory().join("deep.json")).unwrap();
+        assert!(!waiting.is_finished());
+        cluster.run("volume qos images/slow --iops-max off").unwrap();
+        waiting.join().unwrap().unwrap();
+    });
+}
+
+/// The kernel adds the signature of `FS_IOC_ENABLE_VERITY` to its request, which then fits no datagram.
+#[test]
+fn a_long_ioctl_is_refused_and_ends_no_worker() {
+    const SCRIPT: &str = "import ctypes, fcntl, struct, sys
+signature = ctypes.create_string_buffer(300_000)
+argument = struct.pack('4IQ2IQ88x', 1, 1, 4096, 0, 0, len(signature), 0, ctypes.addressof(signature))
+try:
+    fcntl.ioctl(open(sys.argv[1]), 0x40806685, argument)
+except OSError as error:
+    sys.exit(error.errno)";
+    let cluster = cluster_with_pool(1);
+    let host = Host::start(&cluster, 0).unwrap();
+    drop(create(&host.path("a")));
+    let worker = host.worker().unwrap().pid;
+    let mut ioctl = Running::start(Command::new("python3").args(["-c", SCRIPT]).arg(host.path("a"))).unwrap();
+    assert_eq!(ioctl.wait(SETTLE_DEADLINE).unwrap().code(), Some(libc::ENOTTY));
+    assert_eq!(host.worker().unwrap().pid, worker);
 }
 
 /// Waits until `look` returns the expected value. The kernel and the cluster keep attributes for a moment.

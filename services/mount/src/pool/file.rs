@@ -5,6 +5,8 @@
 //! the gateway ends the old session before it opens a new one.
 //! The SDK's `OpenVolume` does not fit: it moves to another node, but locks and holds belong to this one.
 //!
+//! Rare steps of reads and writes are boxed, because a future is as large as its largest step.
+//!
 //! Invariants
 //! - The known size is one that the gateway has, too. So no request within it is refused.
 //! - No change reaches the volume before the cluster has admitted its process, on that connection.
@@ -176,7 +178,7 @@ impl File {
             locks.confirm().await.map_err(OpenError::Final)?;
             Ok(opened)
         };
-        disk.get_or_open(open).await
+        disk.get_or_open(|| Box::pin(open())).await
     }
 
     /// Opens the volume before its first request. That request reports any error.
@@ -210,7 +212,11 @@ impl File {
     async fn ask_to(&self, kind: FileUse) -> Result<u64, Errno> {
         let (SharedVolume { ino, names, holds, .. }, mut process) = (&*self.volume, self.opener);
         if let Some(handle) = self.holder.handle {
-            process = holds.before_change(handle, *ino, signals::caller()).await?.or(process);
+            // This reads the caller's memory, which can block until one of its own reads is answered.
+            let (holds, ino, caller) = (holds.clone(), *ino, signals::caller());
+            let guest = async move { holds.before_change(handle, ino, caller).await };
+            let guest = tokio::spawn(signals::for_caller(caller, guest)).await;
+            process = guest.map_err(|_| libc::EIO)??.or(process);
         }
         names.use_file(*ino, process.unwrap_or_else(signals::caller), kind).await
     }
@@ -225,7 +231,7 @@ impl File {
             known.locks == locks && connection.is_none_or(|number| number == known.connection)
         };
         if !admitted.is_some_and(is_present) {
-            self.ask_to(FileUse::Write).await?;
+            Box::pin(self.ask_to(FileUse::Write)).await?;
             *admitted = Some(Admission { connection: connection.unwrap_or(0), locks });
         }
         Ok(())
@@ -295,7 +301,7 @@ impl File {
             return Ok(known);
         }
         let _alone = self.volume.change.lock().await;
-        self.present_size().await
+        Box::pin(self.present_size()).await
     }
 
     /// Returns the present size, once the gateway has it, too. The caller holds `change`.
@@ -347,7 +353,7 @@ impl File {
         Ok(data)
     }
 
-    pub async fn write(&self, offset: u64, data: Vec<u8>) -> Result<(), Errno> {
+    pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {
         let _request = self.volume.requests.read().await;
         let end = offset + data.len() as u64;
         if data.is_empty() {
@@ -355,13 +361,13 @@ impl File {
         }
         self.admit(None).await?;
         if end > self.size_for(end).await? {
-            self.grow(end, FileResize::Grow).await?;
+            Box::pin(self.grow(end, FileResize::Grow)).await?;
         }
         if offset.is_multiple_of(SECTOR) && end.is_multiple_of(SECTOR) {
-            return self.write_sectors(offset, &data).await;
+            return self.write_sectors(offset, data).await;
         }
         let _alone = self.volume.change.lock().await;
-        self.patch(offset, &data).await
+        Box::pin(self.patch(offset, data)).await
     }
 
     /// Writes parts of sectors. The caller holds `change`.
@@ -384,7 +390,7 @@ impl File {
             for run in zeroes::runs(at, part) {
                 let bytes = &part[run.start..][..run.length];
                 if run.is_zero {
-                    self.zero_sectors(at, at + bytes.len() as u64).await?;
+                    Box::pin(self.zero_sectors(at, at + bytes.len() as u64)).await?;
                 } else {
                     let written =
                         self.carry_out(true, |disk| async move { disk.write(at, bytes).await }).await;

@@ -1,4 +1,4 @@
-//! The kernel's requests for the directories of libvirt pools.
+//! The kernel's requests for the directories of libvirt pools, except the reads, writes, syncs and seeks of `loops`.
 //!
 //! Each request becomes a task, so that a slow volume delays no other.
 //!
@@ -12,23 +12,25 @@ use std::time::SystemTime;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags,
     LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyOpen, ReplyPoll, ReplyStatfs,
+    ReplyXattr, Request, TimeOrNow,
 };
 use futures::FutureExt;
 use tokio::runtime;
 use xsan_protocol::proto::LockAction;
 
+use super::calls;
 use super::handles::Handles;
 use super::locks::LockRequest;
 use super::mount;
 use super::names::{self, Names, VALID};
-use super::{calls, eager};
 use crate::signals::{self, Signals};
 
 /// Unit of the sizes in `statfs`.
 const STAT_BLOCK: u64 = 4096;
 const NAME_MAX: u32 = 128;
+/// Most names of one answer, which must fit a datagram (`mount::serve`).
+const ENTRIES_MAX: usize = 512;
 const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
 pub struct LibvirtPools {
@@ -234,63 +236,6 @@ impl Filesystem for LibvirtPools {
         });
     }
 
-    fn read(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        handle: FileHandle,
-        offset: u64,
-        size: u32,
-        flags: OpenFlags,
-        _: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        // QEMU probes the alignment for O_DIRECT with this read (`raw_probe_alignment`). If it succeeds,
-        // QEMU assumes 4096 bytes and refuses files of other sizes. Its next probe has 512 bytes.
-        if flags.0 & libc::O_DIRECT != 0 && (offset, size) == (0, 1) {
-            return reply.error(Errno::EINVAL);
-        }
-        let (file, scanned) = (self.handles.get(handle), (offset == 0).then(|| self.handles.clone()));
-        let task = async move {
-            if let Some(handles) = scanned {
-                handles.on_first_read(ino.0);
-            }
-            let read = async { file?.read(offset, size).await };
-            match read.await {
-                Ok(data) => reply.data(&data),
-                Err(number) => reply.error(error(number)),
-            }
-        };
-        eager::spawn(&self.runtime, signals::for_caller(request.pid(), task));
-    }
-
-    fn write(
-        &self,
-        request: &Request,
-        _: INodeNo,
-        handle: FileHandle,
-        offset: u64,
-        data: &[u8],
-        _: WriteFlags,
-        flags: OpenFlags,
-        _: Option<LockOwner>,
-        reply: ReplyWrite,
-    ) {
-        let (file, data) = (self.handles.get(handle), data.to_vec());
-        let (length, is_sync) = (data.len() as u32, flags.0 & (libc::O_DSYNC | libc::O_SYNC) != 0);
-        self.spawn(request, async move {
-            let write = async {
-                let file = file?;
-                file.write(offset, data).await?;
-                if is_sync { file.flush().await } else { Ok(()) }
-            };
-            match write.await {
-                Ok(()) => reply.written(length),
-                Err(number) => reply.error(error(number)),
-            }
-        });
-    }
-
     /// A process closes the file. Nothing waits here for the end of a file, except for the locks of the process.
     fn flush(&self, request: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let file = self.handles.find(handle);
@@ -359,17 +304,6 @@ impl Filesystem for LibvirtPools {
         });
     }
 
-    fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        let file = self.handles.get(handle);
-        self.spawn(request, async move {
-            let flush = async { file?.flush().await };
-            match flush.await {
-                Ok(()) => reply.ok(),
-                Err(number) => reply.error(error(number)),
-            }
-        });
-    }
-
     fn fallocate(
         &self,
         request: &Request,
@@ -406,36 +340,6 @@ impl Filesystem for LibvirtPools {
         });
     }
 
-    fn lseek(
-        &self,
-        request: &Request,
-        _: INodeNo,
-        handle: FileHandle,
-        offset: i64,
-        whence: i32,
-        reply: ReplyLseek,
-    ) {
-        let answer = |result: Result<u64, calls::Errno>| match result {
-            Ok(found) => reply.offset(found as i64),
-            Err(number) => reply.error(error(number)),
-        };
-        match (self.handles.get(handle), u64::try_from(offset), whence) {
-            (Err(number), ..) => answer(Err(number)),
-            (_, Err(_), _) => answer(Err(libc::ENXIO)),
-            (Ok(file), Ok(offset), libc::SEEK_DATA) => match file.known_data(offset) {
-                Some(result) => {
-                    answer(result);
-                    mount::expect_request();
-                }
-                None => self.spawn(request, async move { answer(file.seek_data(offset).await) }),
-            },
-            (Ok(file), Ok(offset), libc::SEEK_HOLE) => {
-                self.spawn(request, async move { answer(file.seek_hole(offset).await) });
-            }
-            _ => answer(Err(libc::EINVAL)),
-        }
-    }
-
     fn readdir(
         &self,
         request: &Request,
@@ -459,8 +363,9 @@ impl Filesystem for LibvirtPools {
             let files = entries
                 .iter()
                 .map(|entry| (entry.ino, entry.name.as_str(), entry.attributes.ino, entry.attributes.kind));
-            for (position, name, ino, kind) in here.into_iter().chain(files) {
-                if position > offset && reply.add(ino, position, kind, name) {
+            let later = here.into_iter().chain(files).filter(|(position, ..)| *position > offset);
+            for (position, name, ino, kind) in later.take(ENTRIES_MAX) {
+                if reply.add(ino, position, kind, name) {
                     break;
                 }
             }

@@ -6,26 +6,26 @@
 //! Source: `include/uapi/linux/fuse.h` of Linux, for the numbers and messages.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::io::{self, IoSlice, Write};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::OnceLock;
-use std::thread::{self, ThreadId};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, mpsc};
+use std::thread;
 
 use fuser::{Config, Filesystem, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
 
+use super::channel::{Channel, MESSAGE_BYTES_MAX};
+use super::handles::Handles;
+use super::loops::Loops;
 use crate::kernel::{check, detach, detach_dead, widen};
 
 const FUSE_DEV_IOC_CLONE: libc::Ioctl = libc::_IOR::<u32>(229, 0);
 const FUSE_INIT: u32 = 26;
 const FUSE_NOTIFY_RESEND: u32 = 7;
 const FUSE_UNIQUE_RESEND: u64 = 1 << 63;
-/// The waits of `expect_request`.
-const SPIN_MAX: Duration = Duration::from_micros(50);
-const PAUSE: Duration = Duration::from_millis(1);
 
 /// Answers only the kernel's first request, which fixes the properties of the mount.
 struct Properties;
@@ -95,37 +95,38 @@ pub fn number_of(request: &Request) -> u64 {
     request.unique().0 & !FUSE_UNIQUE_RESEND
 }
 
-/// Serves the requests of a channel until the directory is unmounted.
-pub fn serve(served: impl Filesystem, channel: BorrowedFd<'_>, threads: usize) -> io::Result<()> {
+/// Serves the requests of this process's standard input until the directory is unmounted.
+///
+/// `fuser` reads one request at a time, and sleeps between them. So `loops` read the channel, and pass a request about
+/// names or locks on through a socket. Its answer returns the same way.
+pub fn serve(served: impl Filesystem, handles: Handles, runtime: &Handle, count: usize) -> io::Result<()> {
     // `fuser` begins each session with the kernel's first request, which the main process has answered already.
-    // So it gets a substitute through a socket. Then the channel takes the socket's place.
-    let (kernel, socket) = UnixDatagram::pair()?;
+    let (others, socket) = UnixDatagram::pair()?;
     let mut init = [0; 26];
     (init[0], init[1]) = (size_of_val(&init) as u32, FUSE_INIT);
     // The protocol's version follows the header.
     (init[10], init[11]) = (7, 31);
-    kernel.send(init.map(u32::to_ne_bytes).as_flattened())?;
-    let mut options = Config::default();
-    options.n_threads = Some(threads);
-    let session = Session::from_fd(served, socket.into(), SessionACL::All, options)?;
-    // SAFETY: both descriptors are open. The session still owns the second one afterwards, and has no thread yet.
-    check(unsafe { libc::dup2(channel.as_raw_fd(), session.as_fd().as_raw_fd()) })?;
-    session.run()
-}
-
-/// Called by a thread of the worker after an answer that its program will follow with the next request at once.
-///
-/// A backup of QEMU asks a million times for each TiB, and waking a thread takes longer than such an answer.
-/// So one thread stays awake. The others pause, because the kernel would wake each of them in turn.
-pub fn expect_request() {
-    static AWAKE: OnceLock<ThreadId> = OnceLock::new();
-    let own = thread::current().id();
-    if *AWAKE.get_or_init(|| own) != own {
-        return thread::sleep(PAUSE);
-    }
-    let began = Instant::now();
-    let mut channel = [PollFd::from_borrowed_fd(rustix::stdio::stdin(), PollFlags::IN)];
-    while poll(&mut channel, Some(&Timespec::default())) == Ok(0) && began.elapsed() < SPIN_MAX {
-        thread::yield_now();
-    }
+    others.send(init.map(u32::to_ne_bytes).as_flattened())?;
+    let session = Session::from_fd(served, socket.into(), SessionACL::All, Config::default())?;
+    let mut answer = vec![0; MESSAGE_BYTES_MAX];
+    others.recv(&mut answer)?;
+    let channel = Channel::new(rustix::stdio::stdin())?;
+    let loops = Arc::new(Loops { channel, others, handles, backlog: Notify::new() });
+    let (ended, end) = mpsc::channel();
+    let start = |work: Box<dyn FnOnce() -> io::Result<()> + Send>| {
+        let ended = ended.clone();
+        thread::Builder::new().spawn(move || ended.send(work())).map(drop)
+    };
+    start(Box::new(|| session.run()))?;
+    let relay = Arc::clone(&loops);
+    start(Box::new(move || {
+        loop {
+            match relay.others.recv(&mut answer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                length => relay.channel.send(&[IoSlice::new(&answer[..length?])]),
+            }
+        }
+    }))?;
+    runtime.spawn(async move { ended.send(loops.run(count).await) });
+    end.recv().map_err(io::Error::other)?
 }

@@ -4,7 +4,7 @@
 //! so its arguments must not change.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use super::names::Names;
 use super::records::{self, Records};
 use super::server::Server;
 
-/// Each core that the process may use gets a thread that takes requests from the kernel, and one that carries them out.
+/// Each core that the process may use gets a thread and a loop.
 const THREADS_MIN: usize = 2;
 const THREADS_MAX: usize = 16;
 
@@ -70,11 +70,8 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
             tokio::time::sleep(STOP_INTERVAL).await;
         }
     });
-    Ok(mount::serve(
-        LibvirtPools::new(names, handles, runtime.handle().clone()),
-        io::stdin().as_fd(),
-        threads,
-    )?)
+    let served = LibvirtPools::new(names, handles.clone(), runtime.handle().clone());
+    Ok(mount::serve(served, handles, runtime.handle(), threads)?)
 }
 
 /// Starts one worker after another. Only the main thread may use it, see [`child::kill_with_parent`].

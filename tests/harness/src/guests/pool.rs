@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -41,13 +41,18 @@ pub struct Host {
 impl Host {
     /// Starts the server, and waits until it reports to its service manager that it is ready.
     pub fn start(cluster: &Cluster, index: usize) -> Result<Self> {
+        Self::start_program(cluster, index, &program("xsan-pool"))
+    }
+
+    /// Like `start`, with the xsan-pool of another build.
+    pub fn start_program(cluster: &Cluster, index: usize, program: &Path) -> Result<Self> {
         let directory = cluster.directory().join(format!("pools-{index}"));
         let notified = cluster.directory().join(format!("notify-{index}"));
         // An earlier server of this host may have left it.
         let _ = fs::remove_file(&notified);
         let systemd = UnixDatagram::bind(&notified)?;
         systemd.set_read_timeout(Some(WAIT))?;
-        let mut command = Command::new(program("xsan-pool"));
+        let mut command = Command::new(program);
         command.arg("--data-dir").arg(&cluster.node(index).data_dir).arg("--directory").arg(&directory);
         command.env("NOTIFY_SOCKET", &notified);
         if let Some(namespace) = cluster.network().namespace(index) {

@@ -1,0 +1,151 @@
+//! The worker's channel to the kernel, and the messages about the content of files. `fuser` decodes all others.
+//!
+//! Source: `include/uapi/linux/fuse.h` of Linux.
+
+use std::io::{self, IoSlice};
+use std::os::fd::BorrowedFd;
+
+use rustix::buffer::spare_capacity;
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use super::calls::Errno;
+use crate::kernel::REQUEST_MAX;
+
+const FUSE_READ: u32 = 15;
+const FUSE_WRITE: u32 = 16;
+const FUSE_FSYNC: u32 = 20;
+const FUSE_LSEEK: u32 = 46;
+/// The kernel refuses a buffer without room for the longest write and its headers.
+pub const MESSAGE_BYTES_MAX: usize = REQUEST_MAX as usize + 4096;
+
+/// `fuse_in_header`.
+#[derive(Clone, Copy, FromBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Header {
+    _length: u32,
+    opcode: u32,
+    pub unique: u64,
+    pub ino: u64,
+    _user: [u32; 2],
+    /// The thread that waits.
+    pub pid: u32,
+    _rest: u32,
+}
+
+/// `fuse_read_in` and `fuse_write_in`.
+#[derive(Clone, Copy, FromBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Transfer {
+    pub handle: u64,
+    pub offset: u64,
+    pub length: u32,
+    _rest: [u32; 3],
+    /// Those of the open file.
+    pub flags: i32,
+    _padding: u32,
+}
+
+/// `fuse_lseek_in`.
+#[derive(Clone, Copy, FromBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Seek {
+    pub handle: u64,
+    pub offset: i64,
+    pub whence: i32,
+    _padding: u32,
+}
+
+/// `fuse_out_header`.
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct AnswerHeader {
+    length: u32,
+    error: i32,
+    unique: u64,
+}
+
+const _: () = assert!(size_of::<Header>() == 40 && size_of::<Transfer>() == 40 && size_of::<Seek>() == 24);
+
+/// A request about the content of an open file.
+pub enum Request {
+    Read(Transfer),
+    Write(Transfer, Vec<u8>),
+    /// With the handle.
+    Sync(u64),
+    Seek(Seek),
+}
+
+impl Request {
+    /// The length of its data.
+    pub const fn bytes(&self) -> u32 {
+        match self {
+            Self::Read(transfer) | Self::Write(transfer, _) => transfer.length,
+            Self::Sync(_) | Self::Seek(_) => 0,
+        }
+    }
+}
+
+/// `None`: the message is another request.
+pub fn decode(message: &[u8]) -> Option<(Header, Request)> {
+    let (header, body) = Header::read_from_prefix(message).ok()?;
+    let request = match header.opcode {
+        FUSE_READ => Request::Read(Transfer::read_from_prefix(body).ok()?.0),
+        FUSE_WRITE => {
+            let (transfer, data) = Transfer::read_from_prefix(body).ok()?;
+            Request::Write(transfer, data.get(..transfer.length as usize)?.to_vec())
+        }
+        FUSE_FSYNC => Request::Sync(u64::read_from_prefix(body).ok()?.0),
+        FUSE_LSEEK => Request::Seek(Seek::read_from_prefix(body).ok()?.0),
+        _ => return None,
+    };
+    Some((header, request))
+}
+
+pub struct Channel(AsyncFd<BorrowedFd<'static>>);
+
+/// Whether an error of the channel means that the directory is unmounted.
+pub fn is_unmounted(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ECONNABORTED))
+}
+
+impl Channel {
+    pub fn new(channel: BorrowedFd<'static>) -> io::Result<Self> {
+        fcntl_setfl(channel, fcntl_getfl(channel)? | OFlags::NONBLOCK)?;
+        // SAFETY: the descriptor is borrowed for the rest of the process.
+        Ok(Self(unsafe { AsyncFd::register_with_interest(channel, Interest::READABLE) }?))
+    }
+
+    /// Replaces `message` with the next request. Returns `false` if none waits.
+    pub fn receive(&self, message: &mut Vec<u8>) -> io::Result<bool> {
+        message.clear();
+        match rustix::io::read(self.0.get_ref(), spare_capacity(message)) {
+            Ok(_) => Ok(true),
+            Err(rustix::io::Errno::AGAIN) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Waits for a request that has come since the last call, or for the unmount.
+    pub async fn arrival(&self) -> io::Result<()> {
+        self.0.ready(Interest::READABLE | Interest::ERROR).await?.clear_ready();
+        Ok(())
+    }
+
+    pub fn answer(&self, unique: u64, result: Result<&[u8], Errno>) {
+        let (body, error) = result.map_or_else(|errno| (&[][..], -errno), |body| (body, 0));
+        let header = AnswerHeader { length: (size_of::<AnswerHeader>() + body.len()) as u32, error, unique };
+        self.send(&[header.as_bytes(), body].map(IoSlice::new));
+    }
+
+    /// Sends one whole answer.
+    pub fn send(&self, parts: &[IoSlice<'_>]) {
+        match rustix::io::writev(self.0.get_ref(), parts) {
+            // The request has ended with its mount.
+            Ok(_) | Err(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
+            Err(error) => tracing::warn!(%error, "the kernel has refused an answer"),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Takes the kernel's requests in batches, and carries out those about the content of files. The others go to `fs`.
+//!
+//! A loop is one task, and its requests are futures within it. So a batch costs one send to the node, and wakes no thread.
+//! The first loop waits for the kernel. The others take requests only while it finds full batches.
+//!
+//! Invariant: no request blocks its thread, so a stuck volume delays no other.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::unix::net::UnixDatagram;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fuser::FileHandle;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, coop};
+use zerocopy::{FromBytes, IntoBytes};
+
+use super::calls::Errno;
+use super::channel::{self, Channel, Header, MESSAGE_BYTES_MAX, Request, Seek, Transfer};
+use super::handles::Handles;
+use crate::signals;
+
+/// A batch is full with this many bytes. A request counts with at least `REQUEST_BYTES_MIN`, so 64 small ones fill it.
+const BATCH_BYTES: u32 = 4 << 20;
+const REQUEST_BYTES_MIN: u32 = BATCH_BYTES / 64;
+/// A backup of QEMU seeks a million times for each TiB, and waking a thread takes longer than such an answer.
+/// So a loop stays awake this long after one.
+const SPIN: Duration = Duration::from_micros(50);
+
+pub struct Loops {
+    pub channel: Channel,
+    /// Leads to `fuser`, which never keeps a sender waiting for long.
+    pub others: UnixDatagram,
+    pub handles: Handles,
+    /// More requests may wait in the kernel.
+    pub backlog: Notify,
+}
+
+impl Loops {
+    /// Runs `count` loops until the directory is unmounted.
+    pub async fn run(self: Arc<Self>, count: usize) -> io::Result<()> {
+        let mut loops = JoinSet::from_iter((0..count).map(|index| Arc::clone(&self).run_one(index == 0)));
+        let Err(error) = loops.join_next().await.expect("there is a loop")?;
+        if channel::is_unmounted(&error) { Ok(()) } else { Err(error) }
+    }
+
+    async fn run_one(self: Arc<Self>, is_first: bool) -> io::Result<Infallible> {
+        let (mut message, mut running) = (Vec::with_capacity(MESSAGE_BYTES_MAX), FuturesUnordered::new());
+        let mut awake_until = None;
+        loop {
+            let mut bytes = 0;
+            while bytes < BATCH_BYTES && self.channel.receive(&mut message)? {
+                let request = channel::decode(&message);
+                bytes += request.as_ref().map_or(0, |(_, request)| request.bytes()).max(REQUEST_BYTES_MIN);
+                match request {
+                    None => self.pass_on(&message)?,
+                    Some((header, Request::Seek(seek))) if let Some(known) = self.known_data(seek) => {
+                        self.answer_seek(header, known);
+                        awake_until = Some(Instant::now() + SPIN);
+                    }
+                    // The runtime's budget would end a turn after a few requests.
+                    Some((header, request)) => running.push(coop::unconstrained(signals::for_caller(
+                        header.pid,
+                        self.carry_out(header, request),
+                    ))),
+                }
+            }
+            // The set wakes its own task after it has polled all of its futures, and the runtime then wakes another thread.
+            // So their first poll has no waker of this task.
+            while running.next().now_or_never().flatten().is_some() {}
+            if bytes >= BATCH_BYTES {
+                self.backlog.notify_one();
+                tokio::task::yield_now().await;
+                continue;
+            }
+            awake_until = awake_until.filter(|end| Instant::now() < *end);
+            if awake_until.is_some() {
+                std::thread::yield_now();
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let answers = async {
+                while running.next().await.is_some() {}
+                std::future::pending::<Infallible>().await
+            };
+            tokio::select! {
+                biased;
+                never = answers => match never {},
+                arrived = self.channel.arrival(), if is_first => arrived?,
+                () = self.backlog.notified(), if !is_first => {}
+            }
+        }
+    }
+
+    fn pass_on(&self, message: &[u8]) -> io::Result<()> {
+        match self.others.send(message) {
+            // Only an ioctl is that long, or a list of forgotten inodes. The kernel ignores an answer to the list.
+            Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
+                Header::read_from_prefix(message)
+                    .iter()
+                    .for_each(|(header, _)| self.channel.answer(header.unique, Err(libc::ENOTTY)));
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
+    async fn carry_out(&self, header: Header, request: Request) {
+        let answer = |result: Result<&[u8], Errno>| self.channel.answer(header.unique, result);
+        match request {
+            Request::Read(read) => answer(self.read(header, read).await.as_deref().map_err(|errno| *errno)),
+            Request::Write(write, data) => {
+                // `fuse_write_out`.
+                let written = [write.length, 0];
+                answer(self.write(write, &data).await.map(|()| written.as_bytes()));
+            }
+            // These are boxed, because a future is as large as its largest step.
+            Request::Sync(handle) => answer(Box::pin(self.sync(handle)).await.map(|()| &[][..])),
+            Request::Seek(seek) => self.answer_seek(header, Box::pin(self.seek(seek)).await),
+        }
+    }
+
+    async fn read(&self, header: Header, read: Transfer) -> Result<Vec<u8>, Errno> {
+        // QEMU probes the alignment for O_DIRECT with this read (`raw_probe_alignment`). If it succeeds,
+        // QEMU assumes 4096 bytes and refuses files of other sizes. Its next probe has 512 bytes.
+        if read.flags & libc::O_DIRECT != 0 && (read.offset, read.length) == (0, 1) {
+            return Err(libc::EINVAL);
+        }
+        if read.offset == 0 {
+            self.handles.on_first_read(header.ino);
+        }
+        self.handles.get(FileHandle(read.handle))?.read(read.offset, read.length).await
+    }
+
+    async fn write(&self, write: Transfer, data: &[u8]) -> Result<(), Errno> {
+        let file = self.handles.get(FileHandle(write.handle))?;
+        file.write(write.offset, data).await?;
+        if write.flags & (libc::O_DSYNC | libc::O_SYNC) != 0 { Box::pin(file.flush()).await } else { Ok(()) }
+    }
+
+    async fn sync(&self, handle: u64) -> Result<(), Errno> {
+        self.handles.get(FileHandle(handle))?.flush().await
+    }
+
+    async fn seek(&self, seek: Seek) -> Result<u64, Errno> {
+        let file = self.handles.get(FileHandle(seek.handle))?;
+        let offset = u64::try_from(seek.offset).map_err(|_| libc::ENXIO)?;
+        match seek.whence {
+            libc::SEEK_DATA => file.seek_data(offset).await,
+            libc::SEEK_HOLE => file.seek_hole(offset).await,
+            _ => Err(libc::EINVAL),
+        }
+    }
+
+    /// The answer to a seek, if that needs no request to the node.
+    fn known_data(&self, seek: Seek) -> Option<Result<u64, Errno>> {
+        let offset = u64::try_from(seek.offset).ok().filter(|_| seek.whence == libc::SEEK_DATA)?;
+        self.handles.get(FileHandle(seek.handle)).ok()?.known_data(offset)
+    }
+
+    fn answer_seek(&self, header: Header, found: Result<u64, Errno>) {
+        self.channel.answer(header.unique, found.as_ref().map(u64::as_bytes).map_err(|errno| *errno));
+    }
+}
