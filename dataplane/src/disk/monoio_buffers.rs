@@ -76,9 +76,20 @@ impl<'a, B: IoBufMut> Filler<'a, B> {
         count
     }
 
+    /// Lends the rest of the buffer. `fill` returns how many bytes it has written to its start, and must read no others.
+    pub fn push_with<T>(&mut self, fill: impl FnOnce(&mut [u8]) -> (usize, T)) -> T {
+        let room = self.total - self.filled;
+        // SAFETY: `IoBufMut` promises `total` writable bytes, which are borrowed here.
+        let (count, result) =
+            fill(unsafe { std::slice::from_raw_parts_mut(self.buffer.write_ptr().add(self.filled), room) });
+        assert!(count <= room);
+        self.filled += count;
+        result
+    }
+
     /// Returns the number of all appended bytes.
     pub fn finish(self) -> usize {
-        // SAFETY: `push` has initialised them.
+        // SAFETY: the pushes have initialised them.
         unsafe { self.buffer.set_init(self.filled) };
         self.filled
     }

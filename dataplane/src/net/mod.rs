@@ -10,6 +10,6 @@ pub mod notify;
 mod peer_tls;
 pub mod race;
 pub mod receive;
-mod records;
+pub mod records;
 pub mod stream;
 mod zero_copy;

@@ -1,7 +1,8 @@
-//! Records of TLS 1.3 after the handshake. rustls derives all keys, and ring encrypts.
+//! Records of TLS 1.3 after the handshake. rustls derives all keys, and AWS-LC encrypts.
 //!
-//! This does the job of the kernel's TLS, through rustls's interface for it. Each byte is copied once in each direction.
-//! rustls's own records copy it five times, and not every kernel has TLS. Used by `stream`.
+//! This does the job of the kernel's TLS, through rustls's interface for it. Not every kernel has TLS, and
+//! rustls's own records copy each byte five times. Here the cipher carries a large payload from buffer to buffer, which
+//! that of ring cannot do. Used by `stream`.
 //!
 //! Invariants
 //! - A key seals each sequence number once, and is replaced before the limit of its cipher.
@@ -9,9 +10,10 @@
 //!
 //! Source: RFC 8446, sections 4.6.3, 5.2 to 5.5, and 6.
 
+use std::cell::Cell;
 use std::io::{self, IoSlice};
 
-use ring::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use rustls::client::ClientConnectionData;
 use rustls::kernel::KernelConnection;
 use rustls::server::ServerConnectionData;
@@ -32,6 +34,19 @@ const DATA: u8 = 23;
 const KEY_UPDATE: u8 = 24;
 const CLOSE_NOTIFY: u8 = 0;
 const USER_CANCELED: u8 = 90;
+
+thread_local! {
+    static COPIED_BYTES: Cell<u64> = const { Cell::new(0) };
+}
+
+/// The bytes that TLS has copied on this thread, besides the passes of its cipher.
+pub fn copied_bytes() -> u64 {
+    COPIED_BYTES.get()
+}
+
+pub fn count_copy(bytes: usize) {
+    COPIED_BYTES.set(COPIED_BYTES.get() + bytes as u64);
+}
 
 /// A record that ends the connection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,19 +103,31 @@ impl Key {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Appends one record to `out`. `fill` appends its content.
-    fn seal(&mut self, kind: u8, out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
-        let start = out.len();
-        out.extend([0; HEAD_BYTES]);
-        fill(out);
-        out.push(kind);
-        assert!(out.len() - start + TAG_BYTES <= RECORD_BYTES_MAX);
-        let (head, body) = out[start..].split_at_mut(HEAD_BYTES);
-        let [high, low] = ((body.len() + TAG_BYTES) as u16).to_be_bytes();
+    /// Appends one record to `out`.
+    fn seal(&mut self, kind: u8, content: &[u8], out: &mut Sealed) {
+        assert!(content.len() <= CONTENT_BYTES_MAX);
+        let (head, body) = out.grow(HEAD_BYTES + content.len() + 1 + TAG_BYTES).split_at_mut(HEAD_BYTES);
+        let [high, low] = (body.len() as u16).to_be_bytes();
         head.copy_from_slice(&[DATA, 3, 3, high, low]);
-        let nonce = self.next_nonce();
-        let tag = self.aead.seal_in_place_separate_tag(nonce, Aad::from(&*head), body);
-        out.extend_from_slice(tag.expect("a record is not too long for its cipher").as_ref());
+        let ((body, end), nonce) = (body.split_at_mut(content.len()), self.next_nonce());
+        self.aead
+            .seal_out_of_place_scatter(nonce, Aad::from(&*head), content, body, &[kind], end)
+            .expect("the lengths fit");
+    }
+}
+
+/// Records that wait for their socket. Its memory stays initialised, so that the cipher can write to it at once.
+#[derive(Default)]
+pub struct Sealed {
+    pub memory: Vec<u8>,
+    pub length: usize,
+}
+
+impl Sealed {
+    fn grow(&mut self, bytes: usize) -> &mut [u8] {
+        self.length += bytes;
+        self.memory.resize(self.memory.len().max(self.length), 0);
+        &mut self.memory[self.length - bytes..self.length]
     }
 }
 
@@ -109,6 +136,8 @@ impl Key {
 pub enum Opened {
     /// This many bytes of data follow the head. There may be none.
     Data(usize),
+    /// This many bytes of data are in the caller's buffer.
+    Delivered(usize),
     /// The peer sends nothing more.
     End,
 }
@@ -122,6 +151,8 @@ pub struct Records {
     /// The peer has asked for a new sealing key.
     owes_update: bool,
     empty_records: u32,
+    /// Collects the content of a record. It is empty between two calls.
+    short: Vec<u8>,
 }
 
 /// The length of the record that `bytes` begin with. `None`: they have no whole head.
@@ -145,40 +176,56 @@ impl Records {
             sealed_max: suite.common.confidentiality_limit,
             owes_update: false,
             empty_records: 0,
+            short: Vec::new(),
         })
     }
 
     /// Appends records with the first bytes of `plain` to `out`, at most `bytes_max`. Returns their number.
-    pub fn seal(&mut self, plain: &[IoSlice<'_>], bytes_max: usize, out: &mut Vec<u8>) -> io::Result<usize> {
-        let total = plain.iter().map(|part| part.len()).sum::<usize>().min(bytes_max);
-        let (mut parts, mut part) = (plain.iter(), &[][..]);
-        for start in (0..total).step_by(CONTENT_BYTES_MAX) {
-            self.maybe_update_key(out)?;
-            self.sealing.seal(DATA, out, |out| {
-                let end = out.len() + CONTENT_BYTES_MAX.min(total - start);
-                while out.len() < end {
-                    if part.is_empty() {
-                        part = parts.next().expect("the parts have `total` bytes");
-                    }
-                    let (taken, rest) = part.split_at(part.len().min(end - out.len()));
-                    out.extend_from_slice(taken);
-                    part = rest;
-                }
-            });
+    ///
+    /// Short parts are copied, so that many share a record. A long one has records of its own, except for its last byte.
+    /// So its last record fits the peer's buffer together with its kind, which the cipher writes behind the data.
+    pub fn seal(&mut self, plain: &[IoSlice<'_>], bytes_max: usize, out: &mut Sealed) -> io::Result<usize> {
+        let (mut short, mut total) = (std::mem::take(&mut self.short), 0);
+        for part in plain {
+            let mut part = &part[..part.len().min(bytes_max - total)];
+            total += part.len();
+            if part.len() >= CONTENT_BYTES_MAX {
+                let long;
+                (long, part) = part.split_at(part.len() - 1);
+                self.seal_data(&short, out)?;
+                short.clear();
+                self.seal_data(long, out)?;
+            } else if short.len() + part.len() > CONTENT_BYTES_MAX {
+                self.seal_data(&short, out)?;
+                short.clear();
+            }
+            short.extend_from_slice(part);
+            count_copy(part.len());
         }
+        self.seal_data(&short, out)?;
+        short.clear();
+        self.short = short;
         Ok(total)
     }
 
-    /// Appends the alert that ends this direction.
-    pub fn close(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        self.maybe_update_key(out)?;
-        self.sealing.seal(ALERT, out, |out| out.extend([1, CLOSE_NOTIFY]));
+    fn seal_data(&mut self, data: &[u8], out: &mut Sealed) -> io::Result<()> {
+        for content in data.chunks(CONTENT_BYTES_MAX) {
+            self.maybe_update_key(out)?;
+            self.sealing.seal(DATA, content, out);
+        }
         Ok(())
     }
 
-    fn maybe_update_key(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+    /// Appends the alert that ends this direction.
+    pub fn close(&mut self, out: &mut Sealed) -> io::Result<()> {
+        self.maybe_update_key(out)?;
+        self.sealing.seal(ALERT, &[1, CLOSE_NOTIFY], out);
+        Ok(())
+    }
+
+    fn maybe_update_key(&mut self, out: &mut Sealed) -> io::Result<()> {
         if std::mem::take(&mut self.owes_update) || self.sealing.sequence + 1 >= self.sealed_max {
-            self.sealing.seal(HANDSHAKE, out, |out| out.extend([KEY_UPDATE, 0, 0, 1, 0]));
+            self.sealing.seal(HANDSHAKE, &[KEY_UPDATE, 0, 0, 1, 0], out);
             let secrets = match &mut self.schedule {
                 Schedule::Client(schedule) => schedule.update_tx_secret(),
                 Schedule::Server(schedule) => schedule.update_tx_secret(),
@@ -188,21 +235,27 @@ impl Records {
         Ok(())
     }
 
-    /// Decrypts one whole record in its place.
+    /// Decrypts one whole record into `out`, or in its place if it does not fit. Any other bytes of `out` may change.
     ///
     /// # Errors
     /// The connection must end.
-    pub fn open(&mut self, record: &mut [u8]) -> io::Result<Opened> {
+    pub fn open(&mut self, record: &mut [u8], out: &mut [u8]) -> io::Result<Opened> {
         let (head, body) = record.split_at_mut(HEAD_BYTES);
-        let nonce = self.opening.next_nonce();
-        let plain =
-            self.opening.aead.open_in_place(nonce, Aad::from(&*head), body).map_err(|_| RecordError::Tag)?;
+        let (body, tag) = body.split_last_chunk_mut::<TAG_BYTES>().ok_or(RecordError::Tag)?;
+        let (nonce, head, aead) = (self.opening.next_nonce(), Aad::from(&*head), &self.opening.aead);
+        let (plain, data): (_, fn(usize) -> Opened) = match out.get_mut(..body.len()) {
+            Some(out) => {
+                (aead.open_separate_gather(nonce, head, body, tag, out).map(|()| out), Opened::Delivered)
+            }
+            None => (aead.open_in_place_separate_tag(nonce, head, tag, body), Opened::Data),
+        };
+        let plain = plain.map_err(|_| RecordError::Tag)?;
         // Zeroes behind the kind are padding.
         let length = plain.iter().rposition(|byte| *byte != 0).ok_or(RecordError::Content)?;
         match (plain[length], &plain[..length]) {
             (DATA, [_, ..]) => {
                 self.empty_records = 0;
-                return Ok(Opened::Data(length));
+                return Ok(data(length));
             }
             (DATA, []) | (ALERT, [_, USER_CANCELED]) => {}
             (ALERT, [_, CLOSE_NOTIFY]) => return Ok(Opened::End),

@@ -1,6 +1,6 @@
 //! The two halves of a connection, which begins plain and may go on with TLS. Used by peer connections and by NBD.
 //!
-//! A plain half passes its buffers to the socket. With TLS, `records` encrypts a copy, because they are shared.
+//! A plain half passes its buffers to the socket. With TLS, `records` encrypts them into another buffer, because they are shared.
 //!
 //! Invariant: a handshake reads no byte behind its last record. So plain frames may follow it.
 
@@ -18,13 +18,15 @@ use xsan_trust::{Trust, Watch, tls};
 pub use super::halves::Socket;
 use super::halves::{self, ReadHalf, WriteHalf};
 use super::handshake::Handshake;
-use super::records::{self, Opened, Records};
+use super::records::{self, Opened, Records, Sealed};
 use crate::disk::monoio_buffers::{Filler, bytes_of, slices_of};
 
 /// Most bytes that the peer may send in a handshake. A chain of six certificates has 3 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 32 * 1024;
-/// Most encrypted bytes of one system call. They stay in the core's cache.
-const BATCH_BYTES: usize = 256 * 1024;
+/// Most encrypted bytes of one send. They stay in the core's cache, and hold a payload of 256 KiB with its head.
+const BATCH_BYTES: usize = 260 * 1024;
+/// Most bytes of one receive: the records of a batch.
+const RECEIVED_BYTES_MAX: usize = BATCH_BYTES + records::RECORD_BYTES_MAX;
 
 type Shared = Rc<RefCell<Records>>;
 
@@ -35,7 +37,7 @@ pub struct Reader<S> {
     /// The byte that `peek` has taken from the socket.
     peeked: Option<u8>,
     tls: Option<Shared>,
-    /// It grows to `BATCH_BYTES` when reads fill it.
+    /// It grows to `RECEIVED_BYTES_MAX` when reads fill it.
     received: Vec<u8>,
     /// `received[start..]` is not decrypted yet.
     start: usize,
@@ -49,6 +51,7 @@ pub struct Reader<S> {
 pub struct Writer<S: AsyncWriteRent> {
     half: WriteHalf<S>,
     tls: Option<Shared>,
+    /// The memory for its records.
     records: Vec<u8>,
 }
 
@@ -87,7 +90,7 @@ pub async fn handshake<S: Socket>(
         loop {
             let mut outgoing = Vec::new();
             let advanced = tls.advance(&mut incoming, &mut outgoing);
-            writer.send_records(outgoing).await?;
+            writer.send_records(Sealed { length: outgoing.len(), memory: outgoing }).await?;
             advanced?;
             if !tls.is_handshaking() {
                 return Ok(tls);
@@ -135,7 +138,9 @@ impl<S: Socket> Reader<S> {
     fn take_plain(&mut self, tls: &mut Records, out: &mut impl IoBufMut) -> io::Result<Option<usize>> {
         let mut filler = Filler::new(out);
         loop {
-            self.plain.start += filler.push(&self.received[self.plain.clone()]);
+            let copied = filler.push(&self.received[self.plain.clone()]);
+            self.plain.start += copied;
+            records::count_copy(copied);
             if filler.is_full() || self.has_ended {
                 return Ok(Some(filler.finish()));
             }
@@ -144,7 +149,12 @@ impl<S: Socket> Reader<S> {
                 return Ok(Some(filler.finish()).filter(|count| *count > 0));
             };
             let content = self.start + records::HEAD_BYTES;
-            match tls.open(record)? {
+            let opened = filler.push_with(|out| match tls.open(record, out) {
+                Ok(Opened::Delivered(bytes)) => (bytes, Ok(Opened::Delivered(bytes))),
+                opened => (0, opened),
+            });
+            match opened? {
+                Opened::Delivered(_) => {}
                 Opened::Data(bytes) => self.plain = content..content + bytes,
                 Opened::End => self.has_ended = true,
             }
@@ -158,10 +168,14 @@ impl<S: Socket> Reader<S> {
                 return Ok(count);
             }
             let mut received = std::mem::take(&mut self.received);
-            let wanted = (2 * received.len()).clamp(2 * records::RECORD_BYTES_MAX, BATCH_BYTES);
-            received.drain(..std::mem::take(&mut self.start));
+            let wanted = (2 * received.len()).clamp(2 * records::RECORD_BYTES_MAX, RECEIVED_BYTES_MAX);
+            // A part of a record moves to the front only if its rest might not fit.
+            if self.start == received.len() || received.capacity() - self.start < records::RECORD_BYTES_MAX {
+                received.drain(..std::mem::take(&mut self.start));
+                records::count_copy(received.len());
+                received.reserve_exact(wanted - received.len());
+            }
             self.plain = 0..0;
-            received.reserve_exact(wanted - received.len());
             let room = received.len()..received.capacity();
             let (result, received) = self.half.read(received.slice_mut(room)).await;
             self.received = received.into_inner();
@@ -202,16 +216,15 @@ impl<S: Socket> Writer<S> {
         self.tls.is_none().then_some(&self.half)
     }
 
-    async fn send_records(&mut self, records: Vec<u8>) -> io::Result<()> {
-        let (result, mut records) = self.half.write_all(records).await;
-        records.clear();
-        self.records = records;
+    async fn send_records(&mut self, records: Sealed) -> io::Result<()> {
+        let (result, records) = self.half.write_all(records.memory.slice(..records.length)).await;
+        self.records = records.into_inner();
         result.map(drop)
     }
 
     /// Encrypts and sends a first part of `plain`, and returns its length.
     async fn write_tls(&mut self, tls: Shared, plain: &[IoSlice<'_>]) -> io::Result<usize> {
-        let mut records = std::mem::take(&mut self.records);
+        let mut records = Sealed { memory: std::mem::take(&mut self.records), length: 0 };
         let count = tls.borrow_mut().seal(plain, BATCH_BYTES, &mut records)?;
         self.send_records(records).await.map(|()| count)
     }
@@ -235,7 +248,7 @@ impl<S: Socket> AsyncWriteRent for Writer<S> {
     /// Sends the closing alert of TLS. The socket is closed when both halves are dropped.
     async fn shutdown(&mut self) -> io::Result<()> {
         let Some(tls) = self.tls.clone() else { return Ok(()) };
-        let mut records = Vec::new();
+        let mut records = Sealed::default();
         tls.borrow_mut().close(&mut records)?;
         self.send_records(records).await
     }

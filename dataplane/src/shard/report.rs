@@ -90,7 +90,7 @@ impl Shard {
         stats.add(Counter::FramesReceived, net.frames_received.get());
         stats.add(Counter::SentBytes, net.sent_bytes.get());
         stats.add(Counter::ReceivedBytes, net.received_bytes.get());
-        stats.add(Counter::CopiedBytes, net.copied_bytes.get());
+        stats.add(Counter::CopiedBytes, net.copied_bytes.get() + crate::net::records::copied_bytes());
         stats.add(Counter::ZeroCopyBytes, net.loans.sent_bytes.get());
         for store in self.driver.stores() {
             let counters = store.status().counters;

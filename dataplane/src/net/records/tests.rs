@@ -110,7 +110,10 @@ fn open_all(own: &mut Records, mut records: &mut [u8]) -> io::Result<(Vec<u8>, b
     let mut plain = Vec::new();
     while let Some(length) = length_of(records)? {
         let (record, rest) = records.split_at_mut_checked(length).ok_or(io::ErrorKind::UnexpectedEof)?;
-        match own.open(record)? {
+        // Longer records stay in their place.
+        let mut out = [0; 5000];
+        match own.open(record, &mut out)? {
+            Opened::Delivered(bytes) => plain.extend(&out[..bytes]),
             Opened::Data(bytes) => plain.extend(&record[HEAD_BYTES..][..bytes]),
             Opened::End => return Ok((plain, true)),
         }
@@ -124,9 +127,9 @@ impl Pair {
     fn exchange(&mut self, length: usize) {
         let data = Vec::from_iter((0..length).map(|index| if index + 2 < length { index as u8 } else { 0 }));
         let (first, second) = data.split_at(length / 3);
-        let (parts, mut records) = ([first, &[], second].map(IoSlice::new), Vec::new());
+        let (parts, mut records) = ([first, &[], second].map(IoSlice::new), Sealed::default());
         assert_eq!(self.own.seal(&parts, usize::MAX, &mut records).unwrap(), length);
-        assert!(received_by(&mut self.other, &records) == data);
+        assert!(received_by(&mut self.other, &records.memory) == data);
         self.other.writer().write_all(&data).unwrap();
         assert!(open_all(&mut self.own, &mut sent_by(&mut self.other)).unwrap() == (data, false));
     }
@@ -141,10 +144,10 @@ fn data_of_every_size_passes_with_each_cipher_and_then_the_end() {
     for suite in [TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256] {
         let mut pair = pair(suite);
         [0, 1, 4096, 16_383, 16_384, 16_385, 60_000].into_iter().for_each(|length| pair.exchange(length));
-        let mut records = Vec::new();
+        let mut records = Sealed::default();
         assert_eq!(pair.own.seal(&[IoSlice::new(b"abcdef")], 4, &mut records).unwrap(), 4);
         pair.own.close(&mut records).unwrap();
-        assert_eq!(received_by(&mut pair.other, &records), b"abcd");
+        assert_eq!(received_by(&mut pair.other, &records.memory), b"abcd");
         assert_eq!(pair.other.reader().read(&mut [0]).unwrap(), 0);
         pair.other.send_close_notify();
         assert!(open_all(&mut pair.own, &mut sent_by(&mut pair.other)).unwrap().1);
@@ -193,10 +196,12 @@ fn a_changed_repeated_or_missing_record_ends_the_connection() {
 fn padding_is_removed_and_other_content_is_refused() {
     let sealed = |kind: u8, content: &[u8], count: usize| {
         let mut pair = pair(TLS13_AES_128_GCM_SHA256);
-        let Key { aead, iv, sequence } = &pair.own.opening;
-        let (mut key, mut records) = (Key { aead: aead.clone(), iv: *iv, sequence: *sequence }, Vec::new());
-        (0..count).for_each(|_| key.seal(kind, &mut records, |out| out.extend(content)));
-        open_all(&mut pair.own, &mut records).map(|(plain, _)| plain).map_err(|error| error.to_string())
+        let (sequence, mut records) = (pair.own.opening.sequence, Sealed::default());
+        (0..count).for_each(|_| pair.own.opening.seal(kind, content, &mut records));
+        pair.own.opening.sequence = sequence;
+        open_all(&mut pair.own, &mut records.memory)
+            .map(|(plain, _)| plain)
+            .map_err(|error| error.to_string())
     };
     assert_eq!(sealed(0, &[7, DATA, 0, 0], 1), Ok(vec![7]));
     assert_eq!(sealed(DATA, &[], EMPTY_RECORDS_MAX as usize), Ok(vec![]));

@@ -1,4 +1,7 @@
-//! Bounds the allocations and copies of small requests, by count.
+//! Bounds the allocations and copies of requests, by count.
+
+use xsan_tests::cluster::node::Security;
+use xsan_tests::guests::vhost::DATA_BYTES_MAX;
 
 use super::*;
 
@@ -18,6 +21,25 @@ fn costs(cluster: &Cluster, guest: &mut Guest, kind: u32, rounds: usize) -> [f64
     }
     let after = counts();
     [after[0] - before[0], (after[1] - before[1]) / 4096].map(|sum| sum as f64 / (rounds * DEPTH) as f64)
+}
+
+/// TLS copied each byte once more for each send and each receipt.
+#[test]
+fn a_large_write_is_copied_once_in_a_secure_cluster() {
+    let options = NodeOptions { security: Security::Secure, ..NodeOptions::one_shard() };
+    let cluster = Cluster::start_with(3, options).unwrap();
+    cluster.run("volume create vm --size 64MiB --replica-count 3").unwrap();
+    cluster.fill(0, "vm", 64 * MIB as usize, 1).unwrap();
+    cluster.wait_at_rest().unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
+    let data = Vec::from_iter((0..DATA_BYTES_MAX).map(|index| (index % 251) as u8));
+    let before = cluster.control().counter("copied_bytes").unwrap();
+    (0..64 * MIB).step_by(data.len()).for_each(|offset| guest.write(offset, &data).unwrap());
+    let copies = (cluster.control().counter("copied_bytes").unwrap() - before) as f64 / (64 * MIB) as f64;
+    // The rest are heads, and records of which one receive has got only a part.
+    assert!((1.0..1.1).contains(&copies), "{copies}");
+    println!("copies: {copies}");
+    assert!(cluster.content(2, "vm", data.len()).unwrap() == data);
 }
 
 /// Timers allocate too, so the test must not wait for others.
