@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 
+use self::paths::Way;
 use crate::shared::nodes;
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -42,7 +43,9 @@ enum Case {
     Nvme,
     Rebuild,
     Mirrors,
-    Paths,
+    Best,
+    Usual,
+    Six,
     Instructions,
 }
 
@@ -56,7 +59,7 @@ pub struct Arguments {
     /// Snapshots of one volume, in the case `many`.
     #[arg(long, default_value_t = 1000)]
     snapshots: usize,
-    /// Other programs, for the cases `paths` and `instructions`. Without cases, it compares the costs at depth 1.
+    /// Other programs, for the cases `best`, `usual`, `six` and `instructions`. Without cases, it compares the costs at depth 1.
     #[arg(long)]
     programs: Option<PathBuf>,
     /// Keeps the profiles of the case `instructions` in this directory.
@@ -71,10 +74,16 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         ([], None) => Case::value_variants(),
         (cases, _) => cases,
     };
-    let compares = cases.iter().all(|case| matches!(case, Case::Paths | Case::Instructions));
-    ensure!(others.is_none() || compares, "only the cases paths and instructions measure other programs");
+    let compares =
+        cases.iter().all(|case| matches!(case, Case::Best | Case::Usual | Case::Six | Case::Instructions));
+    ensure!(
+        others.is_none() || compares,
+        "only the cases best, usual, six and instructions measure other programs"
+    );
     cases.iter().try_for_each(|case| match case {
-        Case::Paths => paths::run(others),
+        Case::Best => paths::run(Way::Best, others),
+        Case::Usual => paths::run(Way::Usual, others),
+        Case::Six => paths::run(Way::Six, others),
         Case::Instructions => paths::instructions(others, arguments.profiles.as_deref()),
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
         Case::Page => page::run(arguments.volumes),

@@ -1,6 +1,4 @@
-//! Measures the costs of small requests on the best path and on the usual one.
-//!
-//! The best path is vhost-user with a home in an open cluster. The usual one is a pool's file in a secure cluster.
+//! Measures the costs of requests on the best path, on the usual one, and in a larger cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,8 +21,24 @@ const NODES: usize = 3;
 const BYTES: u64 = 256 << 20;
 const RUNTIME: Duration = Duration::from_secs(2);
 const COUNTED_RUNTIME: Duration = Duration::from_secs(5);
-/// Each with its share of writes in percent, and its depth. Reads come first, because destage would go on during them.
-const LOADS: [(&str, u64, usize); 3] = [("read-32", 0, 32), ("write-32", 100, 32), ("write-1", 100, 1)];
+
+/// A name, the share of writes in percent, the bytes of a request, and the depth.
+type Work = (&'static str, u64, usize, usize);
+
+const WRITES: Work = ("write-32", 100, 4096, 32);
+/// Reads come first, because destage would go on during them.
+const LOADS: [Work; 3] = [("read-32", 0, 4096, 32), WRITES, ("write-1", 100, 4096, 1)];
+const LARGE: [Work; 2] = [("read of 1 MiB", 0, 1 << 20, 8), ("write of 1 MiB", 100, 1 << 20, 8)];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Way {
+    /// vhost-user with a home, in an open cluster.
+    Best,
+    /// A pool's file in a secure cluster, with the default policy.
+    Usual,
+    /// vhost-user in an open cluster of six nodes, with the default policy.
+    Six,
+}
 
 struct Subject {
     // It is dropped before its cluster.
@@ -33,12 +47,13 @@ struct Subject {
 }
 
 impl Subject {
-    fn start(programs: &Path, is_usual: bool, beside: Option<&Self>) -> Result<Self> {
+    fn start(programs: &Path, way: Way, beside: Option<&Self>) -> Result<Self> {
+        let (is_usual, count) = (way == Way::Usual, if way == Way::Six { 6 } else { NODES });
         let security = if is_usual { Security::Secure } else { Security::Open };
         let options = NodeOptions { programs: Some(programs.to_owned()), security, ..nodes::options("1GiB") };
         let cluster = match beside {
-            Some(other) => other.cluster.start_beside(NODES, options)?,
-            None => Cluster::start_with(NODES, options)?,
+            Some(other) => other.cluster.start_beside(count, options)?,
+            None => Cluster::start_with(count, options)?,
         };
         let name = if is_usual {
             cluster.create_volume("parent", "1GiB", NODES)?;
@@ -46,6 +61,9 @@ impl Subject {
             call(&cluster, async |mut client| client.serve_pool(request).await)?;
             cluster.create_volume("images/disk", &BYTES.to_string(), NODES)?;
             "images/disk"
+        } else if way == Way::Six {
+            cluster.create_volume("disk", &BYTES.to_string(), NODES)?;
+            "disk"
         } else {
             cluster.run("policy create home --replica-count 3 --locality home")?;
             cluster.run(&format!("volume create disk --size {BYTES} --policy home"))?;
@@ -53,36 +71,39 @@ impl Subject {
         };
         cluster.fill(0, name, BYTES as usize, 1)?;
         cluster.wait_at_rest()?;
-        Ok(Self { pool: is_usual.then(|| Host::start(&cluster, 0)).transpose()?, cluster })
+        let pool = is_usual.then(|| Host::start_program(&cluster, 0, &programs.join("xsan-pool")));
+        Ok(Self { pool: pool.transpose()?, cluster })
     }
 
     /// Returns the number of operations, once the stores have destaged them.
-    fn run(&self, (_, write_percent, depth): (&str, u64, usize), runtime: Duration) -> Result<f64> {
+    fn run(&self, (_, write_percent, block_bytes, depth): Work, runtime: Duration) -> Result<f64> {
         let outcome = if let Some(pool) = &self.pool {
             let (path, runtime, depth) = (pool.path("disk"), Some(runtime), depth as u32);
             let pattern = if write_percent == 0 { "randread" } else { "randwrite" };
-            Job { target: Target::File(&path), pattern, depth, runtime, ..Job::plain("", BYTES, 1) }
-                .run(&fio_report(&self.cluster))?
+            let block_size = &block_bytes.to_string();
+            Job {
+                target: Target::File(&path),
+                pattern,
+                block_size,
+                depth,
+                runtime,
+                ..Job::plain("", BYTES, 1)
+            }
+            .run(&fio_report(&self.cluster))?
         } else {
-            let load = Load::small(write_percent, depth, BYTES, runtime);
+            let load = Load { block_bytes, ..Load::small(write_percent, depth, BYTES, runtime) };
             Client::connect(&socket(&self.cluster)?, 1)?.run(&load)?.remove(0)
         };
         self.cluster.wait_destaged()?;
         Ok((outcome.read.operations + outcome.write.operations) as f64)
     }
 
-    /// So far: µs of CPU time of the shards and of xsan-pool, allocations, copied pages, and sends.
+    /// So far: µs of CPU time of the shards and of xsan-pool, allocations, copied bytes, and sends.
     fn costs(&self) -> Result<[f64; 5]> {
         let count = |name| anyhow::Ok(self.cluster.control().counter(name)? as f64);
         let pool = self.pool.as_ref().map(|pool| process::usage(pool.worker()?.pid)).transpose()?;
         let pool_us = pool.map_or(0.0, |usage| usage.cpu.as_secs_f64() * 1e6);
-        Ok([
-            count("cpu_us")?,
-            pool_us,
-            count("allocations")?,
-            count("copied_bytes")? / 4096.0,
-            count("sends")?,
-        ])
+        Ok([count("cpu_us")?, pool_us, count("allocations")?, count("copied_bytes")?, count("sends")?])
     }
 }
 
@@ -91,25 +112,28 @@ fn programs(others: Option<&Path>) -> Vec<(&'static str, PathBuf)> {
     others.into_iter().chain([("these programs", binary_directory())]).collect()
 }
 
-pub fn run(others: Option<&Path>) -> Result<()> {
-    for (path, is_usual) in [("best", false), ("usual", true)] {
-        let (programs, mut subjects) = (programs(others), Vec::new());
-        for (_, directory) in &programs {
-            subjects.push(Subject::start(directory, is_usual, subjects.first())?);
-        }
-        for load in LOADS {
-            println!(
-                "\n{path} path, {}: requests/s; for each, CPU µs of shards and of xsan-pool, allocations, copies, sends",
-                load.0
-            );
-            let measured = in_turns(5, &subjects, |subject| {
-                let (before, count, after) =
-                    (subject.costs()?, subject.run(load, RUNTIME)?, subject.costs()?);
-                let [a, b, c, d, e] = std::array::from_fn(|index| (after[index] - before[index]) / count);
-                Ok([count / RUNTIME.as_secs_f64(), a, b, c, d, e])
-            })?;
-            Figure::print(programs.iter().map(|(name, _)| *name), &measured);
-        }
+pub fn run(way: Way, others: Option<&Path>) -> Result<()> {
+    let (programs, mut subjects) = (programs(others), Vec::new());
+    for (_, directory) in &programs {
+        subjects.push(Subject::start(directory, way, subjects.first())?);
+    }
+    let loads = match way {
+        Way::Best => LOADS.to_vec(),
+        Way::Usual => [&LOADS[..], &LARGE].concat(),
+        Way::Six => vec![WRITES],
+    };
+    for load in loads {
+        println!(
+            "\n{way:?}, {}: requests/s; for each, CPU µs of shards and of xsan-pool, allocations, copies, sends",
+            load.0
+        );
+        let measured = in_turns(5, &subjects, |subject| {
+            let (before, count, after) = (subject.costs()?, subject.run(load, RUNTIME)?, subject.costs()?);
+            let [a, b, c, copied_bytes, e] =
+                std::array::from_fn(|index| (after[index] - before[index]) / count);
+            Ok([count / RUNTIME.as_secs_f64(), a, b, c, copied_bytes / load.2 as f64, e])
+        })?;
+        Figure::print(programs.iter().map(|(name, _)| *name), &measured);
     }
     Ok(())
 }
@@ -119,7 +143,8 @@ pub fn instructions(others: Option<&Path>, profiles: Option<&Path>) -> Result<()
     let programs = programs(others);
     let measured = in_turns(1, &programs, |(_, directory)| {
         let counted = Counted::new(directory)?;
-        let (subject, mut counts) = (Subject::start(&counted.programs(), false, None)?, [0.0; LOADS.len()]);
+        let (subject, mut counts) =
+            (Subject::start(&counted.programs(), Way::Best, None)?, [0.0; LOADS.len()]);
         for (load, count) in LOADS.into_iter().zip(&mut counts) {
             counted.take(NODES, None)?;
             let operations = subject.run(load, COUNTED_RUNTIME)?;
