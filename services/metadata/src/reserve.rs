@@ -22,7 +22,7 @@ pub fn end_of(file_bytes: u64) -> u64 {
 pub fn budget_bytes(file_bytes: u64) -> u64 {
     let longest = file_bytes << (end_of(file_bytes) / file_bytes.max(1)).ilog2();
     let growth = if file_bytes < BYTES_MIN { longest - file_bytes } else { BYTES_MIN };
-    growth / 4
+    growth.min(BYTES_MIN) / 4
 }
 
 /// The same while the reserve is incomplete. New records then only take the place of `spare_bytes` of deleted ones.

@@ -23,7 +23,7 @@ fn costs(cluster: &Cluster, guest: &mut Guest, kind: u32, rounds: usize) -> [f64
     [after[0] - before[0], (after[1] - before[1]) / 4096].map(|sum| sum as f64 / (rounds * DEPTH) as f64)
 }
 
-/// TLS copied each byte once more for each send and each receipt.
+/// TLS copied each byte again for each send and each receipt.
 #[test]
 fn a_large_write_is_copied_once_in_a_secure_cluster() {
     let options = NodeOptions { security: Security::Secure, ..NodeOptions::one_shard() };
