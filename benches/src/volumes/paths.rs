@@ -38,6 +38,8 @@ pub enum Way {
     Usual,
     /// vhost-user in an open cluster of six nodes, with the default policy.
     Six,
+    /// The same with a home.
+    SixHome,
 }
 
 struct Subject {
@@ -48,7 +50,8 @@ struct Subject {
 
 impl Subject {
     fn start(programs: &Path, way: Way, beside: Option<&Self>) -> Result<Self> {
-        let (is_usual, count) = (way == Way::Usual, if way == Way::Six { 6 } else { NODES });
+        let is_usual = way == Way::Usual;
+        let count = if matches!(way, Way::Six | Way::SixHome) { 6 } else { NODES };
         let security = if is_usual { Security::Secure } else { Security::Open };
         let options = NodeOptions { programs: Some(programs.to_owned()), security, ..nodes::options("1GiB") };
         let cluster = match beside {
@@ -120,7 +123,7 @@ pub fn run(way: Way, others: Option<&Path>) -> Result<()> {
     let loads = match way {
         Way::Best => LOADS.to_vec(),
         Way::Usual => [&LOADS[..], &LARGE].concat(),
-        Way::Six => vec![WRITES],
+        Way::Six | Way::SixHome => vec![WRITES],
     };
     for load in loads {
         println!(

@@ -108,6 +108,8 @@ impl FeatureLevel {
 impl FeatureLevel {
     /// A device can have several stores, and the pool of a home has groups for all its stores.
     pub const DIVIDED_DEVICES: Self = Self::WHOLE_COPIES;
+    /// The groups of a home have one set of members for each of its stores.
+    pub const HOME_SETS: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

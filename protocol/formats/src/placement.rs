@@ -9,12 +9,13 @@
 //!   Exception: capacities and failure domains leave no other choice.
 //! - A node that joins or leaves moves little more than its own share.
 //!
-//! `even` places large pools, which only the planner changes afterwards.
+//! `even` places large pools, and `sets` those of homes. Only the planner changes them afterwards.
 //!
 //! Source for the nodes: Mirrokni et al., "Consistent Hashing with Bounded Loads", SODA 2018.
 //! Source for the stores of a node: Schindelhauer and Schomaker, weighted rendezvous hashing, 2005.
 
 mod even;
+mod sets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,7 @@ use crate::map::Pool;
 use crate::policy::Spread;
 
 pub use even::{deal, largest_share_ppm, place_evenly};
+pub use sets::{HeldGroups, place_in_sets};
 
 /// Marks a node without a configured failure domain.
 /// The first node of a cluster stores this name. Nodes that join store an empty name.
@@ -127,17 +129,22 @@ fn check_enough(nodes: &[Usable<'_>], replicas: u8) -> Result<(), PlacementError
     Ok(())
 }
 
-/// Places every group of `pool` with its first replica on `home`, and the others like [`place`].
-///
-/// Returns `None` if `home` has no store, or the other failure domains are too few.
-pub fn place_at_home(pool: &Pool, home: &Candidate, candidates: &[Candidate]) -> Option<Vec<Placement>> {
+/// The candidates that do not fail together with `home`.
+fn apart_from(pool: &Pool, home: &Candidate, candidates: &[Candidate]) -> Vec<Candidate> {
     let is_apart = |other: &&Candidate| match pool.spread {
         Spread::Domains => {
             Domain::of(other.node, &other.failure_domain) != Domain::of(home.node, &home.failure_domain)
         }
         Spread::Nodes => other.node != home.node,
     };
-    let others: Vec<Candidate> = candidates.iter().filter(is_apart).cloned().collect();
+    candidates.iter().filter(is_apart).cloned().collect()
+}
+
+/// Below level `HOME_SETS`, places every group of `pool` with its first replica on `home`, and the others like [`place`].
+///
+/// Returns `None` if `home` has no store, or the other failure domains are too few.
+pub fn place_at_home(pool: &Pool, home: &Candidate, candidates: &[Candidate]) -> Option<Vec<Placement>> {
+    let others = apart_from(pool, home, candidates);
     let rest = Pool { replica_count: pool.replica_count.checked_sub(1)?, ..pool.clone() };
     let mut placed = place(&rest, &others, FeatureLevel::HOMES).ok()?;
     for Placement { group, replicas } in &mut placed {

@@ -43,7 +43,7 @@ fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::EarlierWritersUnnoticed], 63);
     assert_found(&[Mutation::DirtyForgotten], 3411);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);
-    assert_found(&[Mutation::PreviousVersionIgnored], 145);
+    assert_found(&[Mutation::PreviousVersionIgnored], 6);
 }
 
 #[test]
@@ -54,30 +54,29 @@ fn finds_bugs_in_failovers_and_resyncs() {
 
 #[test]
 fn finds_bugs_in_snapshots_and_layers() {
-    assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed, Mutation::LayerDroppedEarly], 18);
-    assert_found(&[Mutation::NeededUnitFreed], 45);
+    assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed], 18);
+    assert_found(&[Mutation::LayerDroppedEarly, Mutation::NeededUnitFreed], 19);
     assert_found(&[Mutation::FreezeUnconfirmed], 57);
 }
 
 #[test]
 fn finds_bugs_in_partial_units() {
-    assert_found(&[Mutation::PartialMergedWhole], 18);
     assert_found(&[Mutation::PartialMovedAlone], 33);
-    assert_found(&[Mutation::PartialUnitHides], 45);
+    assert_found(&[Mutation::PartialMergedWhole, Mutation::PartialUnitHides], 45);
     assert_found(&[Mutation::PartialMergedComplete], 184);
 }
 
 #[test]
 fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
-    assert_found(&[Mutation::LocalReadInMove], 45);
+    assert_found(&[Mutation::LocalReadInMove], 26);
     assert_found_among(&[Mutation::RemovedMemberServes], 2, |plan| plan.weights.drop_member > 0);
     assert_found(&[Mutation::LocalReadOtherMap], 774);
 }
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found_among(&[Mutation::FencedWriterKept], 1160, |plan| plan.weights.reopen >= 100);
+    assert_found_among(&[Mutation::FencedWriterKept], 214, |plan| plan.weights.reopen >= 100);
 }
 
 #[test]

@@ -17,7 +17,7 @@
 //! `keepers` plans the stores of fragments in the same layout. Missing replicas get their room first.
 //!
 //! A group with a home keeps one replica there, and gets it back, while the home has room (`home_fill_percents`).
-//! The other replicas make up for it in the balance.
+//! The other replicas make up for it in the balance, as far as `sets` lets them.
 //!
 //! Invariants
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
@@ -45,11 +45,13 @@ mod keepers;
 mod layout;
 mod moves;
 mod primaries;
+mod sets;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, NodeId};
 use xsan_formats::map::{self, ClusterMap, Pool};
 use xsan_formats::placement::Replica;
@@ -256,6 +258,7 @@ impl SpacePlanner {
             spread: pool.spread,
             is_encrypted: pool.encrypted,
             home: pool.home,
+            has_set: pool.home.is_some() && input.state.feature_level() >= FeatureLevel::HOME_SETS,
             cools: pool.code.is_some(),
             bytes: bytes_of(input.usage, group.id, acting()).map(|bytes| bytes.max(stopped_bytes)),
             earlier_bytes: last.map_or(0, |last| last.bytes),
@@ -445,7 +448,7 @@ fn replace_missing(layout: &mut Layout<'_>) -> Shortage {
 
 /// Chooses the store for one more replica of a group.
 /// A store that already has most of the group is preferred, then one on the wanted kind of device,
-/// then one at its home, then the one that will be the least full.
+/// then one at its home, then one that completes a set, then the one that will be the least full.
 fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
     let is_free = |store: &usize| {
         layout.is_free(group, *store, None)
@@ -457,11 +460,12 @@ fn choose(layout: &Layout<'_>, group: &Group) -> Choice {
     let fill = |store: usize| layout.fill(store, layout.load(store) + layout.weight(group));
     let able = || with(Access::Open).chain(with(Access::Reluctant));
     // After the loss of a rack, thousands of replicas look at thousands of stores. So few of them read the reports.
-    let holders = layout.holders(group);
+    let (holders, joinable) = (layout.holders(group), layout.joinable(group, None));
     let rank = |store: usize| {
         let has_most = (holders.contains(&store) || group.bytes == Some(0)) && layout.has_most(group, store);
         let (suits, is_home) = (layout.suits(group, store), layout.takes_at_home(group, store));
-        ((!has_most, !suits, layout.stores[store].access, !is_home, fill(store)), store)
+        let access = layout.stores[store].access;
+        ((!has_most, !suits, access, !is_home, !joinable.contains(&store), fill(store)), store)
     };
     let best = able().map(rank).fold(None, |best, one| {
         let takes = || layout.takes(group, one.1) || layout.takes_back(group, one.1);

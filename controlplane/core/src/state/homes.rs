@@ -25,7 +25,7 @@ use xsan_formats::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
 use xsan_formats::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
 use xsan_formats::map::{Access, Pool, Volume};
 use xsan_formats::objects::is_internal;
-use xsan_formats::placement::{Candidate, Placement, place_at_home};
+use xsan_formats::placement::{Candidate, HeldGroups, Placement, place_at_home, place_in_sets};
 use xsan_formats::policy::{Locality, Policy};
 
 use super::command::{MoveHome, Reply};
@@ -170,9 +170,23 @@ impl ClusterState {
         let active = |candidates: &[Candidate]| -> Vec<Candidate> {
             candidates.iter().filter(|candidate| acting.contains(&candidate.node)).cloned().collect()
         };
-        [&active(&suited), &active(&all), &suited, &all]
-            .into_iter()
-            .find_map(|others| place_at_home(pool, home, others))
+        [&active(&suited), &active(&all), &suited, &all].into_iter().find_map(|others| {
+            if self.feature_level() >= FeatureLevel::HOME_SETS {
+                place_in_sets(pool, home, others, self.groups_of_other_homes())
+            } else {
+                place_at_home(pool, home, others)
+            }
+        })
+    }
+
+    fn groups_of_other_homes(&self) -> HeldGroups {
+        let mut held = HeldGroups::new();
+        for (pool, group) in self.groups().filter(|(pool, _)| pool.home.is_some()) {
+            for member in group.members.iter().filter(|member| Some(member.node) != pool.home) {
+                *held.entry((member.node, member.store)).or_default() += 1;
+            }
+        }
+        held
     }
 
     /// Returns the pool with the rules of `rules` in which a volume belongs under a policy.

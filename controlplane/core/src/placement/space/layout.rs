@@ -129,6 +129,8 @@ pub struct Group {
     pub spread: Spread,
     pub is_encrypted: bool,
     pub home: Option<NodeId>,
+    /// Whether the group should have the same members as others of its pool: see `sets`.
+    pub has_set: bool,
     /// Whether cold data leaves the replicas.
     pub cools: bool,
     /// Bytes of a complete replica; `None` if no node with one has reported.

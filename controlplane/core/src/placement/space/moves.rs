@@ -7,6 +7,7 @@
 //! - At most `moves_max` groups move a replica at the same time, and at most `MOVES_MAX` to one store.
 //! - At most one replica per node moves between two stores of that node, unless its store is leaving.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use xsan_formats::ids::NodeId;
@@ -110,10 +111,12 @@ fn off_leaving_store(layout: &Layout<'_>) -> Option<Move> {
                 && layout.is_free(group, *store, Some(place))
                 && layout.takes(group, *store)
         };
+        let joinable = layout.joinable(group, Some(place));
         let rank = |store: &usize| {
             (
                 !layout.suits(group, *store),
                 is_within(*store),
+                !joinable.contains(store),
                 layout.fill(*store, layout.load(*store)),
                 *store,
             )
@@ -139,8 +142,10 @@ fn misplaced(layout: &Layout<'_>, busy: &BTreeSet<NodeId>) -> Option<Move> {
                 && layout.is_free(group, *store, Some(place))
                 && layout.takes(group, *store)
         };
+        let joinable = layout.joinable(group, Some(place));
         let rank = |store: &usize| {
-            (!layout.takes_at_home(group, *store), layout.fill(*store, layout.load(*store)), *store)
+            let fill = layout.fill(*store, layout.load(*store));
+            (!layout.takes_at_home(group, *store), !joinable.contains(store), fill, *store)
         };
         let to = (0..layout.stores.len()).filter(able).min_by_key(rank)?;
         Some(Move { group: index, place, to })
@@ -150,6 +155,7 @@ fn misplaced(layout: &Layout<'_>, busy: &BTreeSet<NodeId>) -> Option<Move> {
 /// Finds a group without a replica at its home, and the emptiest store there that has room.
 ///
 /// The replica in the failure domain of the home leaves, or else the one on the fullest store.
+/// A move that gives the group the members of another one comes first.
 fn homeward(layout: &Layout<'_>) -> Option<Move> {
     let fill = |store: usize| (layout.fill(store, layout.load(store)), store);
     let is_away = |group: &Group| {
@@ -164,12 +170,18 @@ fn homeward(layout: &Layout<'_>) -> Option<Move> {
                 && layout.stores[*store].access == Access::Open
                 && layout.takes(group, *store)
         };
-        let to = (0..layout.stores.len()).filter(able).min_by_key(|store| fill(*store))?;
-        let places =
-            group.places.iter().enumerate().filter(|(place, _)| layout.is_free(group, to, Some(*place)));
-        let (place, _) =
-            places.max_by_key(|(_, place)| (!layout.suits(group, place.store), fill(place.store)))?;
-        Some(Move { group: index, place, to })
+        let stores = Vec::from_iter((0..layout.stores.len()).filter(able));
+        stores.first()?;
+        let ranked = group.places.iter().enumerate().flat_map(|(place, &Place { store: from, .. })| {
+            let completing = layout.completing(group, Some(place));
+            let free = stores.iter().filter(move |to| layout.is_free(group, **to, Some(place)));
+            free.map(move |&to| {
+                let rank =
+                    (layout.suits(group, from), !completing.contains(&to), fill(to), Reverse(fill(from)));
+                (rank, Move { group: index, place, to })
+            })
+        });
+        ranked.min_by_key(|(rank, _)| *rank).map(|(_, next)| next)
     })
 }
 
@@ -179,7 +191,7 @@ fn may_move_within_node(group: &Group) -> bool {
 }
 
 /// Finds the move from the fullest store to the emptiest one that improves the balance.
-/// The largest group that may move is picked. Replicas at their home come last.
+/// The largest group that may move is picked. One that joins a set comes first, and replicas at their home come last.
 ///
 /// `busy`: nodes on which a replica already changes its store.
 fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Option<Move> {
@@ -211,11 +223,15 @@ fn next_move(layout: &Layout<'_>, slack: Slack, busy: &BTreeSet<NodeId>) -> Opti
                     let group = &layout.groups[*group];
                     let spare = !within_node || may_move_within_node(group);
                     let may_leave = within_node || !layout.keeps_at_home(group, from);
-                    spare && may_leave && is_better(layout, group, *place, from, to)
+                    spare
+                        && may_leave
+                        && !layout.keeps_in_set(group, from, to)
+                        && is_better(layout, group, *place, from, to)
                 });
-                let largest = able.max_by_key(|(group, _)| {
+                let largest = able.max_by_key(|(group, place)| {
                     let group = &layout.groups[*group];
-                    (!layout.is_home(group, from), group.bytes)
+                    let joins = layout.completing(group, Some(*place)).contains(&to);
+                    (!layout.is_home(group, from), joins, group.bytes)
                 });
                 if let Some(&(group, place)) = largest {
                     return Some(Move { group, place, to });

@@ -10,6 +10,7 @@ use crate::state::Departure;
 mod fleet;
 mod homes;
 mod keepers;
+mod sets;
 
 use fleet::{CAPACITY, Fleet, MIB};
 
