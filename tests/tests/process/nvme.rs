@@ -146,6 +146,17 @@ fn a_host_that_connects_again_at_once_keeps_its_new_path() {
     }
 }
 
+/// A node that heard of a new host a moment after `nvme host add` had ended refused its first connection.
+#[test]
+fn a_node_waits_for_a_host_that_it_does_not_know_yet() {
+    let (cluster, host, _) = start(NodeOptions::small());
+    let (address, late) =
+        (gateway(&cluster, 1), Identity { nqn: "nqn.2026-01.test.xsan:late".to_owned(), ..host });
+    let connecting = std::thread::spawn(move || Controller::connect(address, &late).map(drop));
+    Identity::add(&cluster, "late").unwrap();
+    connecting.join().unwrap().unwrap();
+}
+
 #[test]
 fn a_volume_without_storage_does_not_stall_the_others_of_its_host() {
     let (mut cluster, host, id) = start(NodeOptions::small());

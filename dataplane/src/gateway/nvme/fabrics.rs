@@ -29,7 +29,7 @@ const CHAP_PROTOCOL: [u8; 3] = [1, 1, 0xe9];
 const MUST_AUTHENTICATE: u64 = 1 << 17;
 /// Most data that an admin command returns.
 const PAGE_BYTES_MAX: usize = 128 * 1024;
-/// A process that has just started waits this long for the present list of hosts.
+/// The wait for the present list of hosts, in a process that has just started or for a host that was just added.
 const TABLE_WAIT: Duration = Duration::from_secs(3);
 const TABLE_CHECKED: Duration = Duration::from_millis(10);
 
@@ -97,12 +97,12 @@ impl Session {
     }
 
     /// Returns the hosts, and the slot of this node's controller ids if the list is current.
-    async fn current_table(&self) -> (Arc<NvmeTable>, Option<u32>) {
+    async fn current_table(&self, nqn: &str) -> (Arc<NvmeTable>, Option<u32>) {
         let shared = &self.queue.shared;
         shared.options.guard.trust.until_current(monoio::time::sleep).await;
         let slot = || shared.target.gateway_in(&shared.table()).map(|gateway| gateway.slot);
         let known = async {
-            while slot().is_none() {
+            while slot().is_none() || shared.table().host_with(nqn).is_none() {
                 monoio::time::sleep(TABLE_CHECKED).await;
             }
         };
@@ -130,7 +130,7 @@ impl Session {
     async fn connect(&mut self, command: &Command, data: &[u8]) -> Result<u64, Refused> {
         let connect = Connect::decode(command, data)
             .map_err(|status| (status, "its connect command is invalid".to_owned()))?;
-        let (table, slot) = self.current_table().await;
+        let (table, slot) = self.current_table(&connect.host_nqn).await;
         let host = self.admit(&table, &connect).map_err(|reason| (Status::INVALID_HOST, reason))?;
         let (target, is_discovery) = (&self.queue.shared.target, connect.subsystem == DISCOVERY_NQN);
         let refuse = |status, reason: &str| (status, format!("host {}: {reason}", host.name));
