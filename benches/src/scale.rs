@@ -1,5 +1,6 @@
-//! `scale`: a large store, many nodes, the cost of an idle cluster, and the decisions for 200 nodes.
+//! `scale`: a large store, many nodes, an old cluster, the cost of an idle one, and the decisions for 200 nodes.
 
+mod aged;
 mod deciders;
 mod nodes;
 mod records;
@@ -18,11 +19,12 @@ enum Case {
     Idle,
     Deciders,
     Growth,
+    Aged,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders,growth")]
+    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders,growth,aged")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(100..=17_000))]
     gb: u64,
@@ -30,19 +32,21 @@ pub struct Arguments {
     nodes: u8,
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// The case `idle` also measures the programs in this directory.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(20..=1020))]
+    clones: u16,
+    /// The cases `idle` and `aged` also measure the programs in this directory.
     #[arg(long)]
     programs: Option<PathBuf>,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
+    let programs = || arguments.programs.clone().map(Some).into_iter().chain([None]);
     arguments.cases.iter().try_for_each(|case| match case {
         Case::Store => store::run(arguments.gb * 1_000_000_000),
         Case::Nodes => nodes::many(arguments.nodes.into(), Duration::from_secs(arguments.seconds)),
         Case::Deciders => deciders::run(),
         Case::Growth => nodes::growth(),
-        Case::Idle => {
-            arguments.programs.clone().map(Some).into_iter().chain([None]).try_for_each(nodes::idle)
-        }
+        Case::Idle => programs().try_for_each(nodes::idle),
+        Case::Aged => programs().try_for_each(|programs| aged::run(arguments.clones.into(), programs)),
     })
 }

@@ -160,6 +160,7 @@ checks! {
     BackupLate         "BACKUP_LATE"         Warning "the last good backup of a schedule is older than --late-after" "follow xsan-cli backup schedule list; a schedule with a directory needs its node";
     BackupFailed       "BACKUP_FAILED"       Warning "the last backup of a schedule has failed, or could not delete old points" "remove the cause that the message names, then run xsan-cli backup schedule run NAME";
     WebhookFailing     "WEBHOOK_FAILING"     Warning "a webhook does not take the notifications of buckets; they wait, and changes of these buckets are refused when 100,000 wait" "repair its server, correct it with xsan-cli webhook set, or drop its notifications with xsan-cli webhook delete";
+    LimitNear          "LIMIT_NEAR"          Warning "the cluster has used 80 % of its volumes and snapshots, of their layers, or of the numbers for them" "delete snapshots, or take them less often";
     TaskStalled        "TASK_STALLED"        Warning "a move or an erasure makes no progress" "follow the other findings; if stores are at the fill limit, free space or reverse the move with xsan-cli task cancel";
     NodeMaintenance    "NODE_MAINTENANCE"    Info    "a node is in maintenance: it leads no group, and its replicas are not rebuilt elsewhere while it is down" "when the work is done: xsan-cli node maintenance NODE off";
     MirrorPaused       "MIRROR_PAUSED"       Info    "a mirror is paused, so its standby gets no new points" "run xsan-cli mirror resume NAME at the site that has paused it";

@@ -101,6 +101,13 @@ pub fn join<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
+/// Names the first ten of a list, and counts the others.
+pub fn some_of(names: &[String]) -> String {
+    let (named, others) = names.split_at(names.len().min(10));
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    named.join(", ") + &more
+}
+
 /// Formats microseconds with a readable unit, for example `86 µs`, `1.24 ms` or `2.10 s`.
 pub fn latency(us: f64) -> String {
     match us {
@@ -161,6 +168,13 @@ mod tests {
     fn tables_are_aligned_and_mark_empty_cells() {
         let rows = [vec!["a".into(), "9".into()], vec![String::new(), "1000".into()]];
         assert_eq!(table(&[Text("NAME"), Number("SIZE")], rows), "NAME  SIZE\na        9\n-     1000\n");
+    }
+
+    #[test]
+    fn a_long_list_of_names_is_cut() {
+        let list = |count| some_of(&Vec::from_iter((0..count).map(|number: u32| number.to_string())));
+        assert_eq!(list(10), "0, 1, 2, 3, 4, 5, 6, 7, 8, 9");
+        assert_eq!(list(1000), list(10) + " and 990 more");
     }
 
     #[test]

@@ -192,11 +192,9 @@ pub async fn wait_for_end(context: &Context, request: u64) -> Option<Arc<Cluster
 }
 
 fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::SnapshotStatus {
-    let relatives = state.map().volumes.of_lineage(snapshot.lineage);
-    let clones = relatives.filter(|volume| volume.cloned_from == Some(snapshot.id));
     proto::SnapshotStatus {
         snapshot: Some(snapshot.into()),
-        clones: clones.map(|volume| volume.name.clone()).collect(),
+        clones: state.clones_of(snapshot.id).map(|volume| volume.name.clone()).collect(),
         attached: state.attached(snapshot),
         content_id: state.properties().content_id(snapshot.id),
         used_bytes: usage.used_bytes(snapshot),
@@ -210,15 +208,15 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
 pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
     let of = if volume.is_empty() { None } else { Some(context.known_volume(volume).await?) };
     let (usage, state) = (Usage::count(context).await, context.handle.state());
-    let is_wanted = |other: &&Volume| {
-        other.snapshot_of.is_some_and(|volume| of.is_none_or(|wanted| wanted == volume))
-            && !is_internal(&other.name)
-    };
-    let mut snapshots: Vec<&Volume> = state.map().volumes.values().filter(is_wanted).collect();
-    snapshots.sort_by_key(|snapshot| (snapshot.snapshot_of, snapshot.id));
-    Ok(proto::ListSnapshotsReply {
-        snapshots: snapshots.into_iter().map(|found| status(&state, found, &usage)).collect(),
-    })
+    let volumes = of.map_or_else(|| state.map().volumes.keys().copied().collect(), |volume| vec![volume]);
+    let mut snapshots = Vec::new();
+    for volume in volumes {
+        let shown = state.snapshots_of(volume).filter(|snapshot| !is_internal(&snapshot.name));
+        snapshots.extend(shown.map(|snapshot| status(&state, snapshot, &usage)));
+        // Leases and Raft must not wait for a long list.
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(proto::ListSnapshotsReply { snapshots })
 }
 
 /// Returns the id of a snapshot that a call changes.

@@ -114,6 +114,11 @@ async fn collect(context: &Context) -> String {
     if let Some(cluster) = &cluster {
         whole_cluster(&mut all, cluster);
         copies(&mut all, &state);
+        for count in state.counts() {
+            let labels = &[("limit", count.kind.name())];
+            all.gauge("limit_used", "The use of something that the cluster limits", labels, count.used);
+            all.gauge("limit_max", "The limit for it", labels, count.max);
+        }
     }
     all.encode(labels(context))
 }

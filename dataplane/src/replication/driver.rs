@@ -381,8 +381,10 @@ fn has_codes(map: &ClusterMap) -> bool {
 
 /// The policies of the lineages whose volumes or moves differ between two maps.
 fn changed_policies(before: &ClusterMap, map: &ClusterMap) -> impl Iterator<Item = (Lineage, LineagePolicy)> {
-    let volumes =
-        map.volumes.changes_since(&before.volumes).flat_map(|(old, new)| old.into_iter().chain(new));
+    let changes = map.volumes.changes_since(&before.volumes);
+    let changes =
+        changes.filter(|(old, new)| old.zip(*new).is_none_or(|(old, new)| !new.has_only_other_clients(old)));
+    let volumes = changes.flat_map(|(old, new)| old.into_iter().chain(new));
     let mut lineages: BTreeSet<Lineage> = volumes.map(|volume| volume.lineage).collect();
     for item in before.moves.diff(&map.moves) {
         let (DiffItem::Add(from, one)

@@ -111,11 +111,19 @@ pub(super) struct View {
 }
 
 impl Lineages {
-    /// Takes over a newer map. The effort depends on what has changed.
+    /// Takes over a newer map. The effort depends on the lineages that have changed in more than their clients.
     pub fn update(&mut self, map: &ClusterMap) -> LineageChanges {
         let before = std::mem::replace(&mut self.map, map.clone());
         let (mut concerned, mut changes) = (BTreeSet::new(), LineageChanges::default());
+        let mut reopened = Vec::new();
         for (old, new) in map.volumes.changes_since(&before.volumes) {
+            if let Some((old, new)) = old.zip(new)
+                && new.has_only_other_clients(old)
+                && !map.moves.contains_key(&new.lineage)
+            {
+                reopened.push((old, new));
+                continue;
+            }
             concerned.extend(old.into_iter().chain(new).map(|volume| volume.lineage));
             let [old, new] = [old, new].map(|volume| Some(volume?.frozen?.since));
             if old != new {
@@ -141,6 +149,10 @@ impl Lineages {
             concerned.iter().filter_map(|lineage| Some(map.moves.get(lineage)?.to)).collect();
         concerned.extend(copies);
         changes.is_any = ends(&before) != ends(map);
+        for (old, new) in reopened.into_iter().filter(|(_, new)| !concerned.contains(&new.lineage)) {
+            let state = self.states.get_mut(&new.lineage);
+            changes.is_any |= state.is_some_and(|state| state.replace_tokens(old, new));
+        }
         for lineage in concerned {
             let old = self.states.remove(&lineage).unwrap_or_default();
             let new = LineageState::of(map, lineage, &old);
@@ -292,13 +304,23 @@ impl Lineages {
     }
 }
 
+/// The valid tokens of a volume or snapshot, each with its handle.
+fn tokens_of(volume: &Volume, has_tree: bool) -> impl Iterator<Item = (FencingToken, VolumeHandle)> {
+    // Without snapshots, all data is in layer 0.
+    let handle = if has_tree { volume.handle } else { VolumeHandle::FIRST };
+    let unlisted = volume.tokens.is_empty().then(|| volume.handle.as_token());
+    let tokens = unlisted.into_iter().chain(volume.tokens.iter().copied()).chain(volume.path_tokens());
+    tokens.map(move |token| (token, handle))
+}
+
 impl LineageState {
     /// Builds a lineage of a map. `old` is its state before.
     fn of(map: &ClusterMap, lineage: Lineage, old: &Self) -> Self {
         // While data moves here, its volumes still have the old lineage.
         let source = map.copied_from(lineage).unwrap_or(lineage);
         let is_moving = map.is_copying(lineage);
-        let volumes = || map.volumes.of_lineage(source);
+        let family = Vec::from_iter(map.volumes.of_lineage(source));
+        let volumes = || family.iter().copied();
         let layers = map.layers.range((source, Layer(0))..=(source, Layer(u32::MAX)));
         let mut parents: BTreeMap<Layer, Option<Layer>> =
             layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
@@ -337,15 +359,7 @@ impl LineageState {
                 ..LayerTree::new(&parents, volumes().map(view).chain(taking).collect())
             })
         });
-        for volume in volumes() {
-            // Without snapshots, all data is in layer 0.
-            let handle = if tree.is_some() { volume.handle } else { VolumeHandle::FIRST };
-            match &volume.tokens[..] {
-                [] => tokens.push((volume.handle.as_token(), handle)),
-                listed => tokens.extend(listed.iter().map(|token| (*token, handle))),
-            }
-            tokens.extend(volume.path_tokens().map(|token| (token, handle)));
-        }
+        tokens.extend(volumes().flat_map(|volume| tokens_of(volume, tree.is_some())));
         if Mutation::FencedWriterKept.is_on() {
             let is_there = |handle| tokens.iter().any(|(_, there)| *there == handle);
             let kept: Vec<_> = old.tokens.iter().copied().filter(|(_, handle)| is_there(*handle)).collect();
@@ -354,6 +368,22 @@ impl LineageState {
         tokens.sort_unstable();
         tokens.dedup_by_key(|(token, _)| *token);
         Self { is_used: volumes().next().is_some(), tree, tokens }
+    }
+
+    /// Takes over the clients of one volume. Returns whether its tokens have changed.
+    fn replace_tokens(&mut self, old: &Volume, new: &Volume) -> bool {
+        let [old, new] = [old, new].map(|volume| BTreeSet::from_iter(tokens_of(volume, self.tree.is_some())));
+        for ended in old.difference(&new).filter(|_| !Mutation::FencedWriterKept.is_on()) {
+            if let Ok(index) = self.tokens.binary_search(ended) {
+                self.tokens.remove(index);
+            }
+        }
+        for begun in new.difference(&old) {
+            if let Err(index) = self.tokens.binary_search(begun) {
+                self.tokens.insert(index, *begun);
+            }
+        }
+        old != new
     }
 
     fn truncations(&self) -> &[Truncation] {

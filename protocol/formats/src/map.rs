@@ -329,6 +329,22 @@ impl Volume {
         self.name.bytes().take(SERIAL_BYTES_MAX).collect()
     }
 
+    /// Whether only its clients differ from `before`. Such a change does not concern the rest of its lineage.
+    pub fn has_only_other_clients(&self, before: &Self) -> bool {
+        let without_clients = |volume: &Self| Self {
+            attached_nodes: Vec::new(),
+            tokens: Vec::new(),
+            owner: String::new(),
+            last_home: None,
+            last_opener: None,
+            is_claimed: false,
+            writers_since: None,
+            nvme: None,
+            ..volume.clone()
+        };
+        without_clients(self) == without_clients(before)
+    }
+
     /// The token in requests of `node`'s clients. `None`: the volume is not attached there.
     pub fn token_for(&self, node: NodeId) -> Option<FencingToken> {
         let index = self.attached_nodes.iter().position(|attached| *attached == node)?;

@@ -4,10 +4,7 @@ use xsan_client::view::cold::failures_survived;
 use xsan_common::config::size::Amount;
 use xsan_protocol::proto::MovePlan;
 
-use crate::text::{age, count, facts, interval};
-
-/// Volumes of one move that are named.
-const NAMES_MAX: usize = 10;
+use crate::text::{age, count, facts, interval, some_of};
 
 /// Describes the facts of `object` that would change, and the moves that would begin.
 pub fn describe(object: &str, [before, after]: [Vec<(&str, String)>; 2], moves: &[MovePlan]) -> String {
@@ -27,10 +24,8 @@ pub fn describe(object: &str, [before, after]: [Vec<(&str, String)>; 2], moves: 
 fn describe_move(plan: &MovePlan) -> String {
     let millis = plan.bytes_max.saturating_mul(1000).checked_div(plan.bytes_per_second).unwrap_or(0);
     let how = if plan.rate_is_measured { "measured" } else { "assumed" };
-    let (named, others) = plan.volumes.split_at(plan.volumes.len().min(NAMES_MAX));
-    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let mut lines = vec![
-        ("Moves", named.join(", ") + &more),
+        ("Moves", some_of(&plan.volumes)),
         ("From", plan.from.clone()),
         ("To", plan.to.clone()),
         (

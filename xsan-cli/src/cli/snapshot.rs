@@ -14,7 +14,7 @@ use super::confirm;
 use super::transfer::monitor;
 use super::volume::describe_changed;
 use crate::failure::{About, Failure, Shown};
-use crate::text::{Number, Text, join, size_if_known, table, time};
+use crate::text::{Number, Text, join, size_if_known, some_of, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
@@ -111,7 +111,7 @@ pub(super) fn list(snapshots: &[SnapshotStatus]) -> String {
             snapshot.name,
             Size(snapshot.size_bytes).to_string(),
             time(snapshot.created_unix_ms),
-            join(&status.clones),
+            some_of(&status.clones),
             join(&status.attached),
             size_if_known(status.used_bytes),
             size_if_known(status.freed_bytes),

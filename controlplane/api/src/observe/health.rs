@@ -59,6 +59,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     for (object, message, remedy) in super::group_count::findings(survey) {
         found.add_with_remedy(Check::GroupCountChange, object, message, remedy);
     }
+    for (object, message, remedy) in survey.state.counts().into_iter().filter_map(super::counts::finding) {
+        found.add_with_remedy(Check::LimitNear, object, message, remedy);
+    }
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));

@@ -5,6 +5,7 @@
 
 pub mod availability;
 mod clocks;
+mod counts;
 pub mod current;
 pub mod devices;
 pub mod fan_out;

@@ -13,9 +13,14 @@ use xsan_formats::mutation::Mutation;
 use crate::state::ClusterState;
 use crate::state::command::{Command, DropLayer};
 
-/// The merges that this leader has seen, and since which map.
 #[derive(Debug, Default)]
-pub struct Merges(BTreeMap<(Lineage, Merge), MapVersion>);
+pub struct Merges {
+    /// The merges of the map `version`. To find them takes a look at each layer.
+    present: BTreeMap<Lineage, Merge>,
+    version: MapVersion,
+    /// The merges that this leader has seen, and since which map.
+    since: BTreeMap<(Lineage, Merge), MapVersion>,
+}
 
 impl Merges {
     /// Returns the command that drops an empty layer, if there is one.
@@ -26,10 +31,12 @@ impl Merges {
         state: &ClusterState,
         searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
     ) -> Option<Command> {
-        let merges = state.map().merges();
-        self.0.retain(|(lineage, merge), _| merges.get(lineage) == Some(merge));
-        merges.into_iter().find_map(|(lineage, merge)| {
-            let since = *self.0.entry((lineage, merge)).or_insert(state.version());
+        if self.version != state.version() {
+            (self.present, self.version) = (state.map().merges(), state.version());
+            self.since.retain(|(lineage, merge), _| self.present.get(lineage) == Some(merge));
+        }
+        self.present.iter().find_map(|(&lineage, &merge)| {
+            let since = *self.since.entry((lineage, merge)).or_insert(state.version());
             let volume = state.map().volumes.of_lineage(lineage).next()?;
             let is_empty = is_searched(state, volume, since, &searched);
             (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer(DropLayer {

@@ -21,6 +21,7 @@ mod catalog;
 pub mod clients;
 mod cold;
 pub mod command;
+pub mod counts;
 pub mod distrust;
 pub mod error;
 mod feature;

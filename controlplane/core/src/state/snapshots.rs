@@ -52,9 +52,12 @@ impl ClusterState {
 
     /// Returns the snapshots of a volume, oldest first.
     pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Volume> {
-        let lineage = self.map.volumes.get(&volume).map(|volume| volume.lineage);
-        let related = lineage.into_iter().flat_map(|lineage| self.map.volumes.of_lineage(lineage));
-        related.filter(move |other| other.snapshot_of == Some(volume))
+        self.map.volumes.made_from(volume).take_while(|made| made.snapshot_of.is_some())
+    }
+
+    /// Returns the clones of a snapshot, oldest first.
+    pub fn clones_of(&self, snapshot: VolumeId) -> impl Iterator<Item = &Volume> {
+        self.map.volumes.made_from(snapshot).take_while(|made| made.cloned_from.is_some())
     }
 
     /// Returns the snapshots of a volume that belong to the schedule of its policy, oldest first.
@@ -449,11 +452,10 @@ impl ClusterState {
     pub(super) fn flatten(&mut self, command: &Flatten, touched: &mut Touched) -> Result<Reply, StateError> {
         let id = VolumeId(command.volume);
         self.admit(self.changeable(id)?, Intent::Flatten)?;
-        let volume = self.map.volumes.get_mut(&id).expect("`changeable` has found it");
-        if volume.cloned_from.take().is_some() {
+        if self.map.volumes.detach(id) {
             touched.volumes.insert(id);
         }
-        Ok(Reply::Volume(Box::new(volume.clone())))
+        Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
     }
 }
 

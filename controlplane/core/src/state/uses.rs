@@ -145,12 +145,8 @@ impl ClusterState {
                 Some(StateError::HasSnapshots { name: name(), snapshots })
             }
             Use::Clones => {
-                let clones =
-                    self.map.volumes.of_lineage(volume.lineage).filter(|one| one.cloned_from == Some(id));
-                Some(StateError::HasClones {
-                    name: name(),
-                    clones: unless_empty(clones.map(|one| one.name.clone()))?,
-                })
+                let clones = unless_empty(self.clones_of(id).map(|one| one.name.clone()))?;
+                Some(StateError::HasClones { name: name(), clones })
             }
             Use::Files => {
                 let pool = Some(&volume.libvirt_pool).filter(|pool| !pool.is_empty())?;

@@ -78,3 +78,27 @@ fn a_part_that_arrives_while_its_move_turns_obeys_the_fill_limit() {
     assert_eq!(needed(MoveStage::Turning, 0), Some(Room::Free));
     assert_eq!(needed(MoveStage::Copying, 1), Some(Room::Crowded), "data that returns may exceed the limit");
 }
+
+/// An open of one of 1,000 clones made each shard build their whole tree again.
+#[test]
+fn other_clients_change_the_tokens_of_a_lineage_and_keep_its_tree() {
+    let (mut map, lineage) = (ClusterMap { layer_end: Layer(20), ..ClusterMap::default() }, Lineage(1));
+    map.layers.insert((lineage, Layer(0)), None);
+    for number in [1, 2] {
+        let (id, top) = (VolumeId(number), Layer(number));
+        map.layers.insert((lineage, top), Some(Layer(0)));
+        let handle = VolumeHandle::from_counter(top);
+        map.volumes
+            .insert(id, Volume { id, name: id.to_string(), lineage, top, handle, ..Volume::default() });
+    }
+    let mut lineages = Lineages::default();
+    lineages.update(&map);
+    let tree = lineages.get(lineage).cloned().expect("it has layers");
+    for (id, numbers) in [(2, &[10][..]), (1, &[11]), (2, &[10, 12]), (2, &[12]), (1, &[]), (2, &[])] {
+        let tokens = numbers.iter().map(|number| FencingToken::from_counter(Layer(*number)));
+        map.volumes[&VolumeId(id)].tokens = tokens.collect();
+        assert!(lineages.update(&map).is_any);
+        assert_eq!(lineages.states[&lineage], LineageState::of(&map, lineage, &LineageState::default()));
+        assert!(lineages.get(lineage).is_some_and(|now| Arc::ptr_eq(now, &tree)));
+    }
+}

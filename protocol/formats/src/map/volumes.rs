@@ -1,4 +1,4 @@
-//! The volumes of a map, found by id, name or lineage.
+//! The volumes of a map, found by id, name, lineage or origin.
 
 use std::ops::{Deref, Index, IndexMut};
 
@@ -11,12 +11,18 @@ use crate::ids::{Lineage, VolumeId};
 /// The volumes and snapshots of a cluster.
 ///
 /// Invariants
-/// - A volume keeps its name and lineage while it is borrowed. Only `insert` gives it others.
+/// - A volume keeps its name, lineage and origin while it is borrowed. Only `insert` gives it others.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Volumes {
     by_id: OrdMap<VolumeId, Volume>,
     by_name: OrdMap<String, VolumeId>,
     by_lineage: OrdSet<(Lineage, VolumeId)>,
+    by_origin: OrdSet<(VolumeId, VolumeId)>,
+}
+
+/// The volume of a snapshot, or the snapshot of a clone.
+fn origin(volume: &Volume) -> Option<VolumeId> {
+    volume.snapshot_of.or(volume.cloned_from)
 }
 
 impl Deref for Volumes {
@@ -31,7 +37,10 @@ impl Volumes {
     /// Adds a volume, or replaces the one with this id.
     pub fn insert(&mut self, id: VolumeId, volume: Volume) {
         if let Some(before) = self.by_id.get(&id) {
-            if before.name == volume.name && before.lineage == volume.lineage {
+            if before.name == volume.name
+                && before.lineage == volume.lineage
+                && origin(before) == origin(&volume)
+            {
                 self.by_id.insert(id, volume);
                 return;
             }
@@ -39,12 +48,16 @@ impl Volumes {
         }
         self.by_name.insert(volume.name.clone(), id);
         self.by_lineage.insert((volume.lineage, id));
+        self.by_origin.extend(origin(&volume).map(|origin| (origin, id)));
         self.by_id.insert(id, volume);
     }
 
     pub fn remove(&mut self, id: &VolumeId) -> Option<Volume> {
         let removed = self.by_id.remove(id)?;
         self.by_lineage.remove(&(removed.lineage, *id));
+        if let Some(origin) = origin(&removed) {
+            self.by_origin.remove(&(origin, *id));
+        }
         // Another volume may have taken over the name.
         if self.by_name.get(&removed.name) == Some(id) {
             self.by_name.remove(&removed.name);
@@ -64,6 +77,18 @@ impl Volumes {
     pub fn of_lineage(&self, lineage: Lineage) -> impl Iterator<Item = &Volume> {
         let ids = self.by_lineage.range((lineage, VolumeId(0))..=(lineage, VolumeId(u32::MAX)));
         ids.map(|(_, id)| &self.by_id[id])
+    }
+
+    /// The snapshots of a volume, or the clones of a snapshot. The oldest comes first.
+    pub fn made_from(&self, origin: VolumeId) -> impl Iterator<Item = &Volume> {
+        let ids = self.by_origin.range((origin, VolumeId(0))..=(origin, VolumeId(u32::MAX)));
+        ids.map(|(_, id)| &self.by_id[id])
+    }
+
+    /// Makes a clone independent of its snapshot. Returns whether it was a clone.
+    pub fn detach(&mut self, id: VolumeId) -> bool {
+        let origin = self[&id].cloned_from.take();
+        origin.is_some_and(|origin| self.by_origin.remove(&(origin, id)).is_some())
     }
 
     /// The volumes and snapshots whose name begins with `prefix`, by name.
@@ -133,5 +158,26 @@ mod tests {
         assert_eq!([id(&volumes, "b"), id(&volumes, "c")], [Some(1), Some(2)]);
         volumes.remove(&VolumeId(1));
         assert_eq!([id(&volumes, "b"), id(&volumes, "c")], [None, Some(2)]);
+    }
+
+    #[test]
+    fn snapshots_and_clones_are_found_by_their_present_origins() {
+        let volume = |id, snapshot_of: Option<u32>, cloned_from: Option<u32>| {
+            let [snapshot_of, cloned_from] = [snapshot_of, cloned_from].map(|origin| origin.map(VolumeId));
+            let (id, name) = (VolumeId(id), format!("v{id}"));
+            (id, Volume { id, name, snapshot_of, cloned_from, ..Volume::default() })
+        };
+        let first = [volume(1, None, None), volume(2, Some(1), None)];
+        let clones = (3..=5).map(|id| volume(id, None, Some(2)));
+        let mut volumes = Volumes::from_iter(first.clone().into_iter().chain(clones));
+        let made =
+            |volumes: &Volumes, id| Vec::from_iter(volumes.made_from(VolumeId(id)).map(|one| one.id.0));
+        assert_eq!([1, 2, 3].map(|id| made(&volumes, id)), [vec![2], vec![3, 4, 5], vec![]]);
+        assert!(volumes.detach(VolumeId(3)) && !volumes.detach(VolumeId(3)));
+        // A message flattens a clone in this way.
+        volumes.insert(VolumeId(4), volume(4, None, None).1);
+        assert_eq!(made(&volumes, 2), [5]);
+        volumes.remove(&VolumeId(5));
+        assert_eq!(volumes, first.into_iter().chain([3, 4].map(|id| volume(id, None, None))).collect());
     }
 }

@@ -13,9 +13,10 @@ use tonic::transport::{Channel, Endpoint};
 use xsan_protocol::limits::VOTERS_MAX;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{
-    ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest, CreateVolumeRequest,
-    GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest, PerfStatsReply,
-    PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply, ScrubStatusRequest, VolumeStatus,
+    CloneSnapshotRequest, ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest,
+    CreateVolumeRequest, GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest,
+    PerfStatsReply, PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply, ScrubStatusRequest,
+    VolumeStatus,
 };
 use xsan_rpc::Dialer;
 
@@ -81,6 +82,25 @@ impl Control {
         requests: impl IntoIterator<Item = CreateVolumeRequest>,
         parallel: usize,
     ) -> Result<()> {
+        self.create(requests, parallel, async |mut client, request| client.create_volume(request).await)
+    }
+
+    /// Creates clones with these names, `parallel` at a time.
+    pub fn clone_snapshot(&self, snapshot: &str, names: &[String], parallel: usize) -> Result<()> {
+        let requests =
+            names.iter().cloned().map(|name| CloneSnapshotRequest { snapshot: snapshot.to_owned(), name });
+        self.create(requests, parallel, async |mut client, request| client.clone_snapshot(request).await)
+    }
+
+    fn create<R, T: Send + 'static, F>(
+        &self,
+        requests: impl IntoIterator<Item = R>,
+        parallel: usize,
+        call: impl Fn(ClusterClient<Channel>, R) -> F,
+    ) -> Result<()>
+    where
+        F: Future<Output = Result<T, tonic::Status>> + Send + 'static,
+    {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let endpoint = Endpoint::from_shared(format!("http://{}", self.addresses[0]))?;
@@ -92,8 +112,7 @@ impl Control {
                 {
                     created?.context("creating a volume")?;
                 }
-                let mut client = client.clone();
-                running.spawn(async move { client.create_volume(request).await });
+                running.spawn(call(client.clone(), request));
             }
             while let Some(created) = running.join_next().await {
                 created?.context("creating a volume")?;
@@ -108,7 +127,11 @@ impl Control {
     }
 
     pub fn take_snapshot(&self, name: &str) -> Result<()> {
-        let request = CreateSnapshotsRequest { names: vec![name.to_owned()], content_id: 0 };
+        self.take_snapshots(vec![name.to_owned()])
+    }
+
+    pub fn take_snapshots(&self, names: Vec<String>) -> Result<()> {
+        let request = CreateSnapshotsRequest { names, content_id: 0 };
         self.call(async |mut client| client.create_snapshots(request.clone()).await).map(drop)
     }
 

@@ -51,6 +51,26 @@ fn a_pool_that_needs_more_groups_is_reported_with_its_obstacle() {
 }
 
 #[test]
+fn the_volumes_are_reported_from_four_fifths_of_their_limit_on() {
+    // This level allows 4,096 volumes.
+    let mut state = sample::at_level(&state(3, 3), FeatureLevel::FIRST);
+    let mut found_with = |count: usize| {
+        for number in state.map().volumes.len()..count {
+            let new = sample::new_volume(&format!("vm-{number}"), 3);
+            state.apply(&Command::CreateVolume(NewVolume { request: number as u64 + 1000, ..new }.into()));
+        }
+        let findings = status::cluster(&survey(&state, answers(3, &[]))).findings;
+        let near = findings.into_iter().filter(|finding| finding.code == "LIMIT_NEAR");
+        Vec::from_iter(near.map(|finding| format!("{}: {}", finding.object, finding.message)))
+    };
+    assert_eq!(found_with(3276), [""; 0]);
+    assert_eq!(
+        found_with(3277),
+        ["limit volumes: the cluster has used 3277 of its 4096 volumes and snapshots"]
+    );
+}
+
+#[test]
 fn an_open_cluster_and_a_weak_authority_are_reported() {
     let codes = |roster| {
         let status = status::cluster(&sample::survey_with(&state(3, 3), roster, answers(3, &[])));

@@ -49,7 +49,7 @@ impl ClusterState {
         }
         let new = CloneSnapshot { snapshot, name, created_unix_ms: edit.command.unix_ms, request: 0 };
         let id = self.add_clone(&new, edit.touched)?.id;
-        self.map.volumes[&id].cloned_from = None;
+        self.map.volumes.detach(id);
         Ok(id)
     }
 
