@@ -19,6 +19,7 @@ mod vitastor;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -46,6 +47,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         machine.extend(vitastor::versions(programs)?);
     }
     let mut systems = arguments.systems()?;
+    if fs::metadata("/proc/self")?.uid() != 0 && systems.contains(&System::XsanUsual) {
+        println!("the usual path is left out, because the mount of a pool needs root");
+        systems.retain(|system| *system != System::XsanUsual);
+    }
     let mut measured = Measured::new();
     let counts_system_calls = perf::is_usable();
     for repeat in 0..arguments.repeats {

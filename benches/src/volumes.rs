@@ -83,7 +83,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     cases.iter().try_for_each(|case| match case {
         Case::Best => paths::run(Way::Best, others),
         Case::Usual => paths::run(Way::Usual, others),
-        Case::Six => [Way::Six, Way::SixHome].into_iter().try_for_each(|way| paths::run(way, others)),
+        Case::Six => [Way::Six, Way::SixAnywhere].into_iter().try_for_each(|way| paths::run(way, others)),
         Case::Instructions => paths::instructions(others, arguments.profiles.as_deref()),
         Case::Many => many::run(arguments.volumes, arguments.snapshots),
         Case::Page => page::run(arguments.volumes),

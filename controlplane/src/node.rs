@@ -181,6 +181,7 @@ impl Settings {
             key: trust.key().map(Key::fingerprint).unwrap_or_default(),
             authority: trust.roster.authority.clone(),
             trusts_network: trust.roster.trusts_network,
+            has_auto_homes: new.founder,
             ..new.into()
         }
     }

@@ -84,6 +84,8 @@ mod hostile;
 mod identities;
 #[path = "process/images.rs"]
 mod images;
+#[path = "process/leaving.rs"]
+mod leaving;
 #[path = "process/library.rs"]
 mod library;
 #[path = "process/limits.rs"]

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
+use xsan_protocol::proto::ServePoolRequest;
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::guests::pool::call;
 
 /// A node with one shard, and one store of this size.
 pub fn options(file_size: &str) -> NodeOptions {
@@ -29,4 +31,15 @@ pub fn children(cluster: &Cluster, name: &str) -> Result<Vec<u32>> {
 /// The file for the report of fio, while only one runs on the cluster.
 pub fn fio_report(cluster: &Cluster) -> PathBuf {
     cluster.directory().join("fio.json")
+}
+
+/// The volume behind the file `disk` of the pool that `create_pool_file` makes.
+pub const POOL_FILE: &str = "images/disk";
+
+/// Creates a libvirt pool with one file. That has three replicas, and otherwise the default policy.
+pub fn create_pool_file(cluster: &Cluster, bytes: u64) -> Result<()> {
+    cluster.create_volume("parent", &bytes.to_string(), 3)?;
+    let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+    call(cluster, async |mut client| client.serve_pool(request).await)?;
+    cluster.create_volume(POOL_FILE, &bytes.to_string(), 3)
 }

@@ -80,6 +80,7 @@ impl Arguments {
     pub fn systems(&self) -> Result<Vec<System>> {
         use System::{
             Other, QemuNbd, Raw, RawFlushed, VitastorAll, VitastorNone, Xsan, XsanHome, XsanNoCache,
+            XsanUsual,
         };
         let missing_option = |system: System| match system {
             Other if self.programs.is_none() => Some("--against or --programs"),
@@ -91,7 +92,18 @@ impl Arguments {
                 bail!("--systems {} needs {option}", join(&[*system]));
             }
         }
-        let all = [QemuNbd, Raw, RawFlushed, Other, VitastorNone, Xsan, VitastorAll, XsanNoCache, XsanHome];
+        let all = [
+            QemuNbd,
+            Raw,
+            RawFlushed,
+            Other,
+            Xsan,
+            VitastorNone,
+            XsanUsual,
+            VitastorAll,
+            XsanHome,
+            XsanNoCache,
+        ];
         let is_chosen = |system: &System| self.systems.is_empty() || self.systems.contains(system);
         Ok(all.into_iter().filter(is_chosen).filter(|system| missing_option(*system).is_none()).collect())
     }
@@ -179,7 +191,7 @@ mod tests {
         assert_eq!(count("--vitastor a --programs b"), Some(System::value_variants().len()));
         assert_eq!(
             (count(""), count("--systems xsan"), count("--systems vitastor-all")),
-            (Some(6), Some(1), None)
+            (Some(7), Some(1), None)
         );
     }
 }

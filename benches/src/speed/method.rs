@@ -42,6 +42,9 @@ pub fn systems(arguments: &Arguments, measured: &Measured) -> String {
         text += &format!("| {} | {copies} | {checksums} | {} |\n", arguments.name(*system), flushes(*system));
     }
     text += "\nXSAN has one shard on each node and the profile `dist`. fio reaches it over NBD on TCP.\n";
+    if measured.contains_key(&System::XsanUsual) {
+        text += "With \"usual\", fio uses the file of a pool instead, and the cluster is secure.\n";
+    }
     if measured.contains_key(&System::XsanHome) {
         text += "With \"home\", the policy has `--locality home`: a volume's primaries are on its client's node.\n";
     }
@@ -70,7 +73,7 @@ const fn flushes(system: System) -> &'static str {
              A store needs such flushes to reuse its journal."
         }
         System::QemuNbd => "A client's flush reaches the disk.",
-        System::Xsan | System::XsanHome | System::Other | System::VitastorNone => {
+        System::XsanUsual | System::Xsan | System::XsanHome | System::Other | System::VitastorNone => {
             "A client's flush reaches the disks of all copies. Flushed writes survive a power failure."
         }
         System::XsanNoCache | System::VitastorAll => {

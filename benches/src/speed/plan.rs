@@ -30,14 +30,12 @@ const fn usual_cases(system: System) -> (&'static [&'static str], &'static [&'st
     const REFERENCE: &[&str] =
         &["write-1", "write-32", "read-1", "read-32", "write-64k", "write-1m", "read-1m", "fsync"];
     match system {
+        System::XsanUsual => (&["read-1", "write-1m", "sustained", "mixed"], &["write-64k", "snapshot"]),
         System::Raw | System::QemuNbd => (&[], REFERENCE),
         System::RawFlushed => (&[], &["write-1", "write-32", "write-64k", "write-1m"]),
         System::Xsan | System::Other => (
+            &["write-1", "write-32", "read-1", "read-32"],
             &[
-                "write-1",
-                "write-32",
-                "read-1",
-                "read-32",
                 "write-64k",
                 "write-1m",
                 "read-1m",
@@ -51,21 +49,27 @@ const fn usual_cases(system: System) -> (&'static [&'static str], &'static [&'st
                 "three-write-1",
                 "three-write-32",
                 "three-read-32",
+                "write-128",
+                "read-128",
+                "socket",
+                "five-read-1",
+                "five-read-32",
+                "idle",
             ],
-            &["write-128", "read-128", "socket", "five-read-1", "five-read-32", "idle"],
         ),
         System::XsanHome => (
-            &["write-1", "write-32", "read-1", "read-32", "three-write-1", "three-write-32", "three-read-32"],
-            &["fsync", "five-read-1", "five-read-32"],
+            &["vhost-write-1", "vhost-write-32", "vhost-read-1", "vhost-write-1m", "vhost-fsync"],
+            &["three-write-1", "three-write-32", "three-read-32", "five-read-1", "five-read-32"],
         ),
         System::XsanNoCache => (&[], &["write-1", "fsync", "sustained", "write-64k", "write-1m"]),
         System::VitastorAll => (
-            &["three-write-1", "three-write-32", "three-read-32"],
-            &["write-32", "sustained", "write-64k", "write-1m", "read-1m"],
+            &["read-1"],
+            &["write-1", "fsync", "write-32", "write-1m", "three-write-1", "three-write-32", "three-read-32"],
         ),
-        System::VitastorNone => {
-            (&[], &["write-1", "write-32", "write-64k", "three-write-1", "three-write-32"])
-        }
+        System::VitastorNone => (
+            &["write-1m", "sustained", "mixed"],
+            &["write-64k", "snapshot", "three-write-1", "three-write-32"],
+        ),
     }
 }
 
@@ -89,6 +93,7 @@ fn is_compared_in_goal(system: System, case: &Case) -> bool {
 fn supports(system: System, case: &Case) -> bool {
     let Some(work) = case.work else { return matches!(system, System::Xsan | System::Other) };
     match work.setup {
+        setup if system == System::XsanUsual => setup == Setup::OneClient,
         Setup::OneClient if work.follows_snapshot => system.is_xsan() || system.is_vitastor(),
         Setup::OneClient => system != System::RawFlushed || work.is_write(),
         Setup::ThreeClients => system.is_xsan() || system.is_vitastor(),

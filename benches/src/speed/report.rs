@@ -12,7 +12,7 @@ use crate::speed::cases::{CASES, Case, Measure, Setup, group_digits};
 use crate::speed::plot::{self, Line};
 use crate::speed::results::Metric;
 use crate::speed::systems::System::{self, Other, QemuNbd, Raw, RawFlushed, VitastorAll, VitastorNone};
-use crate::speed::systems::System::{Xsan, XsanHome, XsanNoCache};
+use crate::speed::systems::System::{Xsan, XsanHome, XsanNoCache, XsanUsual};
 use crate::speed::{Arguments, Measured, goals, method};
 
 /// Limits that the first release had to meet. A run fails when one is missed.
@@ -24,8 +24,7 @@ const MISSED: &str = "**no**";
 const LINES_MAX: usize = 4;
 
 const GOALS: &str = "## Goals beside Vitastor\n\n\
-    XSAN is measured over vhost-user-blk, and with a home unless it has no cache.\n\
-    Writes are compared at like guarantees of a flush, except the latency of a write without one.";
+    XSAN takes the usual path, unless the row names vhost-user-blk. Writes are compared at like guarantees of a flush.";
 const ONE_CLIENT: &str = "## One client\n\n\
     The ratio to raw fio uses the flushed file for writes. Three copies on one disk limit a rate of writes to 0.33.";
 const THREE_CLIENTS: &str = "## Three clients\n\n\
@@ -49,7 +48,8 @@ struct Report<'a> {
 
 /// Draws the sustained writes of the most important systems; `None` if they were not measured.
 pub fn draw(arguments: &Arguments, measured: &Measured) -> Option<String> {
-    let systems = [Xsan, Other, VitastorNone, VitastorAll, XsanNoCache, RawFlushed, XsanHome, QemuNbd, Raw];
+    let systems =
+        [XsanUsual, Xsan, Other, VitastorNone, VitastorAll, XsanNoCache, RawFlushed, XsanHome, QemuNbd, Raw];
     let line =
         |system| Some(Line { name: arguments.name(system), rates: measured.get(&system)?.typical_run()? });
     let lines: Vec<Line<'_>> = systems.into_iter().filter_map(line).take(LINES_MAX).collect();

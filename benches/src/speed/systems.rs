@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use xsan_tests::cluster::network::Network;
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::guests::pool::Host;
 use xsan_tests::load::fio::Target;
 use xsan_tests::support::tools::raw_export;
 
@@ -28,6 +29,8 @@ const HOME_POLICY: &str = "bench-home";
 /// The measured systems, in the order of their columns in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum System {
+    /// The file of a pool in a secure cluster, with the default policy
+    XsanUsual,
     /// fio on a file, with io_uring and O_DIRECT
     Raw,
     /// The same, with flushes at intervals
@@ -51,6 +54,7 @@ pub enum System {
 impl System {
     pub const fn name(self) -> &'static str {
         match self {
+            Self::XsanUsual => "XSAN, usual",
             Self::Raw => "raw fio",
             Self::RawFlushed => "raw fio, flushed",
             Self::QemuNbd => "qemu-nbd",
@@ -64,7 +68,7 @@ impl System {
     }
 
     pub const fn is_xsan(self) -> bool {
-        matches!(self, Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other)
+        matches!(self, Self::XsanUsual | Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other)
     }
 
     pub const fn is_vitastor(self) -> bool {
@@ -77,7 +81,7 @@ impl System {
             Self::Raw | Self::RawFlushed | Self::QemuNbd => self.run_file(round, cases, results),
             Self::VitastorNone => run_vitastor(Commit::None, round, cases, results),
             Self::VitastorAll => run_vitastor(Commit::All, round, cases, results),
-            Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other => {
+            Self::XsanUsual | Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other => {
                 let (five, three): (Vec<Case>, _) =
                     cases.iter().partition(|case| case.setup() == Setup::FiveNodes);
                 self.run_xsan(3, round, &three, results)?;
@@ -120,6 +124,7 @@ impl System {
             memory: "128MiB".to_owned(),
             programs: round.arguments.programs.clone().filter(|_| self == Self::Other),
             is_write_through: self == Self::XsanNoCache,
+            security: if self == Self::XsanUsual { Security::Secure } else { Security::Open },
             ..nodes::options(&format!("{}GiB", device_bytes >> 30))
         };
         let cluster = Cluster::start_with(node_count, options)?;
@@ -127,8 +132,12 @@ impl System {
             let create = ["policy", "create", HOME_POLICY, "--replica-count", "3", "--locality", "home"];
             cluster.cli(&create)?.succeeded()?;
         }
-        for group in Group::all(cases, round.arguments.gib) {
-            self.run_volumes(&cluster, &group, round, results)?;
+        if self == Self::XsanUsual {
+            run_pool(&cluster, cases, round, results)?;
+        } else {
+            for group in Group::all(cases, round.arguments.gib) {
+                self.run_volumes(&cluster, &group, round, results)?;
+            }
         }
         let directories: Vec<PathBuf> = cluster.nodes().iter().map(|node| node.data_dir.clone()).collect();
         cluster.stop()?;
@@ -185,6 +194,27 @@ impl System {
         cluster.wait_healthy(SETTLE_DEADLINE)?;
         round.measure(&group.cases, &storage, results)
     }
+}
+
+fn run_pool(cluster: &Cluster, cases: &[Case], round: &Round<'_>, results: &mut Results) -> Result<()> {
+    let region_bytes = round.arguments.gib << 30;
+    nodes::create_pool_file(cluster, region_bytes)?;
+    let pool = Host::start(cluster, 0)?;
+    let (path, control) = (pool.path("disk"), cluster.control());
+    let take_snapshot =
+        || control.take_snapshot(&format!("{}@s{}", nodes::POOL_FILE, control.map()?.version));
+    let storage = Storage {
+        take_snapshot: Some(&take_snapshot),
+        targets: vec![Target::File(&path)],
+        region_bytes,
+        processes: [cluster.processes()?, vec![pool.worker()?.pid]].concat(),
+        data_processes: children(cluster, "xsan-data")?,
+        rest_wait_min: REST_WAIT_MIN,
+        ..Storage::default()
+    };
+    round.fill(&storage)?;
+    cluster.wait_healthy(SETTLE_DEADLINE)?;
+    round.measure(cases, &storage, results)
 }
 
 /// Cases that use the same regions of one cluster.

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use xsan_protocol::proto::ServePoolRequest;
-use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::{NodeOptions, Security, binary_directory};
-use xsan_tests::guests::pool::{Host, call};
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::guests::pool::Host;
 use xsan_tests::load::fio::{Job, Target};
+use xsan_tests::load::nbd;
 use xsan_tests::support::process;
 
 use super::callgrind::Counted;
@@ -38,8 +38,8 @@ pub enum Way {
     Usual,
     /// vhost-user in an open cluster of six nodes, with the default policy.
     Six,
-    /// The same with a home.
-    SixHome,
+    /// The same without a home.
+    SixAnywhere,
 }
 
 struct Subject {
@@ -51,7 +51,7 @@ struct Subject {
 impl Subject {
     fn start(programs: &Path, way: Way, beside: Option<&Self>) -> Result<Self> {
         let is_usual = way == Way::Usual;
-        let count = if matches!(way, Way::Six | Way::SixHome) { 6 } else { NODES };
+        let count = if matches!(way, Way::Six | Way::SixAnywhere) { 6 } else { NODES };
         let security = if is_usual { Security::Secure } else { Security::Open };
         let options = NodeOptions { programs: Some(programs.to_owned()), security, ..nodes::options("1GiB") };
         let cluster = match beside {
@@ -59,19 +59,19 @@ impl Subject {
             None => Cluster::start_with(count, options)?,
         };
         let name = if is_usual {
-            cluster.create_volume("parent", "1GiB", NODES)?;
-            let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
-            call(&cluster, async |mut client| client.serve_pool(request).await)?;
-            cluster.create_volume("images/disk", &BYTES.to_string(), NODES)?;
-            "images/disk"
+            nodes::create_pool_file(&cluster, BYTES)?;
+            nodes::POOL_FILE
         } else if way == Way::Six {
             cluster.create_volume("disk", &BYTES.to_string(), NODES)?;
             "disk"
         } else {
-            cluster.run("policy create home --replica-count 3 --locality home")?;
-            cluster.run(&format!("volume create disk --size {BYTES} --policy home"))?;
+            let locality = if way == Way::Best { "home" } else { "any" };
+            cluster.run(&format!("policy create own --replica-count 3 --locality {locality}"))?;
+            cluster.run(&format!("volume create disk --size {BYTES} --policy own"))?;
             "disk"
         };
+        // As a guest, which gets a home from the default policy.
+        nbd::Client::connect(cluster.node(0).socket(), name, SETTLE_DEADLINE)?.read(0, &mut [0; 4096])?;
         cluster.fill(0, name, BYTES as usize, 1)?;
         cluster.wait_at_rest()?;
         let pool = is_usual.then(|| Host::start_program(&cluster, 0, &programs.join("xsan-pool")));
@@ -123,7 +123,7 @@ pub fn run(way: Way, others: Option<&Path>) -> Result<()> {
     let loads = match way {
         Way::Best => LOADS.to_vec(),
         Way::Usual => [&LOADS[..], &LARGE].concat(),
-        Way::Six | Way::SixHome => vec![WRITES],
+        Way::Six | Way::SixAnywhere => vec![WRITES],
     };
     for load in loads {
         println!(

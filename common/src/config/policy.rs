@@ -46,10 +46,8 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
             "failure_domain",
             &[("configured", Spread::Domains.to_message()), ("node", Spread::Nodes.to_message())],
         )?,
-        locality: root.choice(
-            "locality",
-            &[Locality::Any, Locality::Home].map(|locality| (locality.name(), locality.to_message())),
-        )?,
+        locality: root
+            .choice("locality", &Locality::ALL.map(|locality| (locality.name(), locality.to_message())))?,
         limits: Some(limits(root.section("limits")?)?),
         snapshots: has_snapshots.then_some(SnapshotRules { rules }),
         compression: root

@@ -6,10 +6,12 @@ use std::time::Duration;
 use xsan_control_core::schedule;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DeletePolicy, Reply, Reschedule, SetPolicy};
+use xsan_control_core::state::error::Refusal;
 use xsan_control_core::state::policy::is_built_in;
 use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::ids::Lineage;
+use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::map::Volume;
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::policy::{Locality, Policy};
@@ -120,6 +122,9 @@ fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::
     if change.locality.is_some_and(|number| number != Locality::Any.to_message()) {
         check_level(state, FeatureLevel::HOMES, "volumes can have a home")?;
     }
+    if change.locality == Some(Locality::Auto.to_message()) {
+        check_level(state, FeatureLevel::AUTO_HOMES, "policies can have the locality auto")?;
+    }
     if (change.compression(), change.encrypted(), change.priority()) != Default::default() {
         check_level(
             state,
@@ -184,11 +189,8 @@ pub async fn set(
         let snapshots = expiring(&state, &command, &request.delete_snapshots);
         let volume = context.propose_volume(sparing(&state, command, request.delete_snapshots)).await?;
         let state = context.handle.state();
-        let moves = state.map().moves.contains_key(&Lineage(volume.lineage));
-        let moves = moves.then(|| proto::MovePlan {
-            to: moving_to(&state, Lineage(volume.lineage)),
-            ..Default::default()
-        });
+        let to = state.map().volumes.get(&VolumeId(volume.id)).map(|volume| moving_to(&state, volume));
+        let moves = to.filter(|to| !to.is_empty()).map(|to| proto::MovePlan { to, ..Default::default() });
         return Ok(proto::SetVolumePolicyReply { volume: Some(volume), moves, snapshots, ..of_pool });
     }
     let (Reply::Volume(volume), mut moves) = plan_moves(context, &state, &command).await? else {
@@ -221,6 +223,7 @@ pub async fn plan_change(
 /// Refuses a command that begins a move whose data does not fit, or whose new pool cannot serve.
 ///
 /// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
+/// The copy of a clone cannot, so it is refused.
 pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
     let begins_move = |before: &ClusterState| {
         let mut after = before.clone();
@@ -237,11 +240,19 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
             return Err(ApiError::Refused(refusal));
         }
         if usage.stored_bytes(Lineage(0)).is_some() {
-            let refusal =
-                refuse_too_large(&survey, &after, |lineage| usage.stored(lineage).unwrap_or_default());
+            let stored = |lineage| usage.stored(lineage).unwrap_or_default();
+            let held = |lineage, layer| usage.held_bytes(lineage, layer).unwrap_or(0);
+            let refusal = refuse_too_large(&survey, &after, stored, held);
             return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
         }
         tokio::time::sleep(COUNT_AGAIN).await;
+    }
+    if let Command::LeaveFamily(leave) = command {
+        let state = context.handle.state();
+        let name = state.map().volumes.get(&VolumeId(leave.volume)).map_or("", |volume| &volume.name);
+        let object = format!("volume {name}");
+        let message = format!("the data of {object} cannot be counted, because some groups do not answer");
+        return Err(ApiError::Refused(Refusal { code: Code::GroupInactive, object, message }));
     }
     tracing::warn!("a move begins without a check of its size, because some groups do not answer");
     Ok(())
@@ -272,7 +283,6 @@ pub async fn plan_moves(
 #[cfg(test)]
 mod tests {
     use xsan_control_core::sample;
-    use xsan_protocol::error::Code;
 
     use super::*;
 

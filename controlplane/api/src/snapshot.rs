@@ -7,7 +7,7 @@ use futures::future::join_all;
 use xsan_control_core::schedule::is_scheduled_name;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
-    CloneSnapshot, Command, DeleteVolume, Flatten, NewSnapshots, RollBack,
+    CloneSnapshot, Command, DeleteVolume, Flatten, LeaveFamily, NewSnapshots, RollBack,
 };
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::uses::Intent;
@@ -41,6 +41,7 @@ handlers! {
     RollBackVolume => |node, r| roll_back(node, &r.snapshot, None).await;
     CloneSnapshot => |node, r| clone(node, r).await;
     FlattenVolume => |node, r| flatten(node, &r.name).await;
+    SeparateVolume => |node, r| separate(node, r).await;
 }
 
 /// For whom snapshots are taken.
@@ -251,6 +252,16 @@ pub async fn clone(
     let (name, request) = (request.name, xsan_common::host::random::number());
     let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
     context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await
+}
+
+async fn separate(
+    context: &Context,
+    request: proto::SeparateVolumeRequest,
+) -> Result<proto::Volume, ApiError> {
+    let volume = context.volume_id(&request.name).await?;
+    let command = Command::LeaveFamily(LeaveFamily { volume: volume.0, policy: request.policy });
+    crate::policy::check_fit(context, &command).await?;
+    context.propose_volume(command).await
 }
 
 pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {

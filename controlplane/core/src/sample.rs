@@ -174,8 +174,19 @@ pub fn add_home_volume(state: &mut ClusterState, name: &str, replica_count: u8) 
 
 /// Attaches a volume to a node, as if every data process confirmed each map at once.
 pub fn open(state: &mut ClusterState, name: &str, node: u32) {
+    open_as(state, name, node, false);
+}
+
+/// Like `open`. `is_local`: the client is a program on that node.
+pub fn open_as(state: &mut ClusterState, name: &str, node: u32, is_local: bool) {
     let incarnation = state.registered(NodeId(node)).expect("the node has a data process").0;
-    state.apply(&Command::Open(Open { volume: name.into(), node, incarnation, owner: String::new() }));
+    state.apply(&Command::Open(Open {
+        volume: name.into(),
+        node,
+        incarnation,
+        owner: String::new(),
+        is_local,
+    }));
     let volume = state.map().volume_named(name).expect("the volume exists").id.0;
     state.apply(&Command::EndOpen(EndOpen { volume, node, owner: String::new(), granted: true }));
 }

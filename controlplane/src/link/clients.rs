@@ -31,6 +31,11 @@ fn has_ended(client: &VolumeClient) -> bool {
     client.run != 0 && process::run_of(client.pid).is_ok_and(|run| run != Some(client.run))
 }
 
+/// Whether an owner is a task or a mirror.
+pub(super) fn is_of_work(owner: &str) -> bool {
+    Task::number_of_owner(owner).is_some() || owner.starts_with(MIRROR_OWNER)
+}
+
 /// Whether a client still needs a record.
 fn is_present(state: &ClusterState, one: &ClientOfVolume) -> bool {
     let found = state.map().volumes.get(&VolumeId(one.volume)).zip(one.client.as_ref());
@@ -49,8 +54,7 @@ impl LinkServer {
     ) -> Option<VolumeClient> {
         let is_of_pool = open.name.contains('/') && open.tcp_ends.is_empty();
         let is_plain = !open.name.contains('@') && !is_internal(&open.name) && !is_of_pool;
-        let is_of_work = Task::number_of_owner(&owner).is_some() || owner.starts_with(MIRROR_OWNER);
-        if !is_plain || !opener.is_other_program() || is_of_work {
+        if !is_plain || !opener.is_other_program() || is_of_work(&owner) {
             return None;
         }
         let pid = if open.pid == 0 { peers::process_of(&open.tcp_ends).await } else { Some(open.pid) };

@@ -23,10 +23,11 @@ pub type IsEmpty = Arc<dyn Fn(Lineage) -> BoxFuture<'static, bool> + Send + Sync
 
 impl LinkServer {
     /// Returns the command that makes this node the home of a volume, after the volume is attached here.
-    pub(super) async fn maybe_take_home(&self, name: &str) -> Option<MoveHome> {
+    pub(super) async fn maybe_take_home(&self, name: &str, is_local: bool) -> Option<MoveHome> {
         let (state, node) = (self.handle.state(), self.handle.node());
         let volume = state.map().volume_named(name)?;
-        let is_due = state.map().pools.get(&volume.pool)?.home? != node
+        let home = state.map().pools.get(&volume.pool)?.home;
+        let is_due = home.map_or(is_local && state.wants_home(volume), |home| home != node)
             && volume.access != Access::Shared
             && !volume.attached_nodes.contains(&node)
             && state.map().volumes.of_lineage(volume.lineage).count() == 1

@@ -33,6 +33,7 @@ use xsan_protocol::proto::link_message::Body;
 use xsan_protocol::proto::{self, LinkMessage};
 
 use super::attachments::{Attachments, Due};
+use super::clients::is_of_work;
 use super::server::{LinkServer, RETRY_INTERVAL, link_error};
 
 /// Most opens in progress, and most opens that wait in the queue.
@@ -57,6 +58,11 @@ impl WaitingOpen {
     pub fn new(request_id: u64, open: proto::OpenVolume) -> Self {
         let proto::OpenVolume { name, owner, pid, tcp_ends } = open;
         Self { request_id, name, owner, pid, tcp_ends, deadline: Instant::now() + OPEN_WAIT }
+    }
+
+    /// Whether the client is a program on this host, and no task. Only such clients have a process.
+    fn is_local(&self) -> bool {
+        self.pid != 0 && !is_of_work(&self.owner)
     }
 }
 
@@ -143,7 +149,7 @@ impl LinkServer {
                 self.guests.admit(self.handle.for_real().await, id, &opener).await?;
             }
             let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
-            let move_home = self.maybe_take_home(&open.name).await;
+            let move_home = self.maybe_take_home(&open.name, open.is_local()).await;
             let mut volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
             if let Some(command) = move_home {
                 self.move_home(command, open.deadline).await;
@@ -235,7 +241,14 @@ impl LinkServer {
         let command = if is_old {
             Command::Attach(Attach { volume, node: node.0, incarnation: incarnation.0 })
         } else {
-            Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner: owner.clone() })
+            let is_local = open.is_local();
+            Command::Open(Open {
+                volume,
+                node: node.0,
+                incarnation: incarnation.0,
+                owner: owner.clone(),
+                is_local,
+            })
         };
         match self.handle.propose_and_apply(command).await? {
             Reply::Volume(volume) => Ok(*volume),

@@ -246,12 +246,14 @@ pub struct Served {
     pub last: NodeId,
     /// A write needs no flush, because no member has a volatile cache.
     pub is_stable: bool,
+    /// A write has taken new room in a store near the fill limit.
+    pub is_crowded: bool,
 }
 
 impl Served {
     pub fn since(started_ns: u64, now_ns: u64, last: NodeId) -> Self {
         let us = now_ns.saturating_sub(started_ns) / 1000;
-        Self { us: u32::try_from(us).unwrap_or(u32::MAX), last, is_stable: false }
+        Self { us: u32::try_from(us).unwrap_or(u32::MAX), last, ..Self::default() }
     }
 }
 

@@ -241,6 +241,8 @@ pub(super) struct Shared {
     pub has_local_reads: bool,
     /// Whether all nodes know the flag `STABLE`.
     pub reports_stable: bool,
+    /// The fill limit, if the cluster has homes whose writers slow down near it.
+    pub home_fill_percent: Option<u8>,
     /// Groups that move a block to another pool.
     pub moving: BTreeSet<GroupId>,
     /// When a store last had no room for a moving block of this shard.
@@ -284,6 +286,7 @@ impl Shared {
             plans_by_space: false,
             has_local_reads: false,
             reports_stable: false,
+            home_fill_percent: None,
             moving: BTreeSet::new(),
             move_refused_ns: None,
             coded_pools: Vec::new(),
@@ -390,11 +393,10 @@ impl Context<'_> {
     /// The room of a store of this shard for data that moves between pools or layers.
     pub fn room(&self, store: StoreId) -> Room {
         let view = self.stores.view(store);
-        // While nothing moves or merges, only a completion in a full store asks.
+        // Without homes, moves and merges, only a completion in a full store asks.
         let when_full = || (self.shared.fill_limit().is_some() && view.is_full()).then_some(0);
-        let Some(percent) = self.shared.lineages.fill_limit_percent().or_else(when_full) else {
-            return Room::Free;
-        };
+        let limit = self.shared.home_fill_percent.or_else(|| self.shared.lineages.fill_limit_percent());
+        let Some(percent) = limit.or_else(when_full) else { return Room::Free };
         if view.is_full_for_copies(CopyReserve::Least) {
             Room::None
         } else if view.is_full_for_copies(CopyReserve::Small) {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
-use xsan_formats::map::{ClusterMap, Merge, MoveStage, Room, Volume};
+use xsan_formats::map::{ClusterMap, MOVED, Merge, MoveStage, Room, Volume};
 use xsan_formats::mutation::Mutation;
 
 pub(super) use space::Units;
@@ -71,8 +71,19 @@ pub(super) struct LayerTree {
     is_moving: bool,
     /// The move is being reversed.
     is_turning: bool,
+    /// Present if only some of the volumes move.
+    part: Option<Part>,
     /// The volumes whose data behind their end is to be erased.
     truncations: Vec<Truncation>,
+}
+
+/// The part of a lineage that leaves it.
+#[derive(Debug, PartialEq)]
+struct Part {
+    /// The layer that marks its blocks as moved.
+    marks: Layer,
+    /// The layers that its volumes and snapshots read.
+    layers: BTreeSet<Layer>,
 }
 
 /// A volume that must have no data behind its end.
@@ -106,6 +117,7 @@ pub(super) struct View {
     pub handle: VolumeHandle,
     pub top: Layer,
     pub is_snapshot: bool,
+    pub is_leaving: bool,
     /// The first map of the snapshot that is being taken.
     pub frozen_since: Option<MapVersion>,
 }
@@ -165,6 +177,9 @@ impl Lineages {
             let is_moving = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.is_moving);
             changes.must_search |= merge_of(&new).is_some() && merge_of(&old) != merge_of(&new);
             changes.must_search |= is_moving(&new) && !is_moving(&old);
+            // The copy of a clone has units that only its family has read.
+            let was_part = before.moves.to(lineage).is_some_and(|(_, one)| one.marks.is_some());
+            changes.must_search |= was_part && map.copied_from(lineage).is_none();
             let is_turning = |line: &LineageState| line.tree.as_ref().is_some_and(|tree| tree.is_turning);
             changes.must_search |= is_turning(&new) != is_turning(&old);
             changes.must_search |= new.truncations().iter().any(|one| !old.truncations().contains(one));
@@ -240,7 +255,8 @@ impl Lineages {
             return key.lineage < self.map.lineage_end;
         }
         let tree = self.get(key.lineage);
-        key.layer < self.map.layer_end && tree.is_some_and(|tree| tree.generation(key.layer).is_none())
+        let is_unused = |tree: &Arc<LayerTree>| !tree.has_layer(key.layer) && key.layer != tree.marks();
+        key.layer < self.map.layer_end && tree.is_some_and(is_unused)
     }
 
     /// Whether the control plane waits until some layer or lineage has no units any more.
@@ -319,15 +335,21 @@ impl LineageState {
         // While data moves here, its volumes still have the old lineage.
         let source = map.copied_from(lineage).unwrap_or(lineage);
         let is_moving = map.is_copying(lineage);
-        let family = Vec::from_iter(map.volumes.of_lineage(source));
+        let family = Vec::from_iter(map.readers(lineage));
         let volumes = || family.iter().copied();
         let layers = map.layers.range((source, Layer(0))..=(source, Layer(u32::MAX)));
         let mut parents: BTreeMap<Layer, Option<Layer>> =
             layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
+        let part = map.moves.get(&source).filter(|one| one.stage.is_split()).and_then(|one| {
+            Some(Part { marks: one.marks?, layers: map.leaving_layers(source).into_keys().collect() })
+        });
+        if let Some(part) = part.as_ref().filter(|_| source != lineage) {
+            parents.retain(|layer, _| part.layers.contains(layer));
+        }
         // A snapshot that is being taken already keeps its layer: writes continue before the map lists it.
         let taking = volumes().filter(|_| !Mutation::FrozenLayerUnshared.is_on()).filter_map(|volume| {
             let (handle, top) = (volume.frozen?.snapshot, map.frozen_layer(volume)?);
-            Some(View { handle, top, is_snapshot: true, frozen_since: None })
+            Some(View { handle, top, is_snapshot: true, is_leaving: volume.is_leaving, frozen_since: None })
         });
         let taking: Vec<View> = taking.collect();
         let mut tokens: Vec<(FencingToken, VolumeHandle)> =
@@ -336,6 +358,7 @@ impl LineageState {
             handle: volume.handle,
             top: volume.top,
             is_snapshot: volume.snapshot_of.is_some(),
+            is_leaving: volume.is_leaving,
             frozen_since: volume.frozen.map(|frozen| frozen.since),
         };
         let truncation = |volume: &Volume| {
@@ -355,6 +378,7 @@ impl LineageState {
                 merge,
                 is_moving,
                 is_turning: map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Turning),
+                part: part.filter(|_| is_moving),
                 truncations,
                 ..LayerTree::new(&parents, volumes().map(view).chain(taking).collect())
             })
@@ -476,6 +500,26 @@ impl LayerTree {
     /// Whether the blocks of the lineage move to another pool.
     pub const fn is_moving(&self) -> bool {
         self.is_moving
+    }
+
+    /// Whether the blocks of this volume or snapshot move.
+    pub fn moves_view(&self, view: View) -> bool {
+        self.is_moving && (self.part.is_none() || view.is_leaving || Mutation::FamilyFollowsMarks.is_on())
+    }
+
+    /// Whether a block moves if it has data in this layer.
+    pub fn moves_layer(&self, layer: Layer) -> bool {
+        self.part.as_ref().is_none_or(|part| part.layers.contains(&layer))
+    }
+
+    /// Whether only some volumes move, so that the lineage keeps their blocks.
+    pub const fn moves_part(&self) -> bool {
+        self.part.is_some()
+    }
+
+    /// The layer that marks a block as moved.
+    pub fn marks(&self) -> Layer {
+        self.part.as_ref().map_or(MOVED, |part| part.marks)
     }
 
     /// Whether the move is being reversed, so that no further block moves.

@@ -28,6 +28,9 @@ impl Replication {
         self.map_version = Some(map.version);
         self.shared.has_local_reads = map.feature_level >= FeatureLevel::LOCAL_READS;
         self.shared.reports_stable = map.feature_level >= FeatureLevel::DIRTY_FLUSHES;
+        let has_homes = map.feature_level >= FeatureLevel::AUTO_HOMES
+            && map.pools.values().any(|pool| pool.home.is_some());
+        self.shared.home_fill_percent = Some(map.fill_limit_percent).filter(|limit| has_homes && *limit != 0);
         self.shared.coded_pools =
             map.pools.values().filter(|pool| pool.code.is_some()).map(|pool| pool.id).collect();
         // Requests that continue below already need the new layers.

@@ -12,6 +12,7 @@
 //! - While a volume is behind its minimum (`volume::minimum`), the rate is `RATE_URGENT`.
 //! - At other times, a push of weight n counts as an n-th of its bytes. So its floor is n times as high.
 //! - A rebuild and a scrub also have a floor that follows from their deadline (`Floors`).
+//! - Beside a crowded home, copies have the highest floor: its writers wait for them (`volume::crowding`).
 //! - The reads of mirrors have the rate of a rebuild for themselves. So neither starves the other.
 //!
 //! Invariants
@@ -47,6 +48,8 @@ const RATE_GROWTH_PART: u64 = 64;
 const BURSTS_A_SECOND: u64 = 40;
 /// After this many windows without an operation, clients count as idle. Busy clients rarely pause so long.
 const IDLE_WINDOWS: u64 = 20;
+/// Longer than the delays of the writers of a crowded home.
+const CROWDED_WINDOWS: u64 = 50;
 /// While clients work, `PROBE_WINDOWS` of this many windows have no pushes.
 /// Earlier pushes still end in the first of them. The second one measures the baseline.
 const PROBE_EVERY: u64 = 32;
@@ -109,6 +112,7 @@ impl Weights {
 pub struct Floors {
     rebuild: u64,
     scrub: u64,
+    highest: u64,
 }
 
 /// The work of a shard's primaries.
@@ -127,19 +131,20 @@ impl Floors {
     /// Follows the workload. The floor of a rebuild does not fall with its rest, or it would never end.
     #[must_use]
     pub fn next(self, workload: Workload) -> Self {
+        let highest = workload.device_rate / 4;
         // An eighth of the time is left for the windows without pushes.
-        let rate = |bytes: u64, seconds: u64| {
-            bytes.checked_div(seconds - seconds / 8).unwrap_or(0).min(workload.device_rate / 4)
-        };
+        let rate =
+            |bytes: u64, seconds: u64| bytes.checked_div(seconds - seconds / 8).unwrap_or(0).min(highest);
         let rebuild = match workload.degraded_bytes {
             0 => 0,
             bytes => self.rebuild.max(rate(bytes, REBUILD_SECONDS)),
         };
-        Self { rebuild, scrub: rate(workload.bytes, workload.scrub_seconds) }
+        Self { rebuild, scrub: rate(workload.bytes, workload.scrub_seconds), highest }
     }
 
-    const fn of(self, work: Work) -> u64 {
+    const fn of(self, work: Work, is_crowded: bool) -> u64 {
         match work {
+            Work::Rebuild if is_crowded => self.highest,
             Work::Rebuild => self.rebuild,
             Work::Scrub => self.scrub,
             Work::Merge | Work::Tier => 0,
@@ -168,6 +173,8 @@ pub(super) struct Pace {
     refilled_ns: u64,
     /// Until this window, a volume counts as behind its minimum.
     urgent_until: u64,
+    /// Until this window, a store of this shard's groups counts as crowded.
+    crowded_until: u64,
     /// Whether the last granted push was `Work::Tier`.
     was_tier: bool,
     /// Until this window, other work counts as waiting. `Work::Tier` asks first in each tick, and would starve it.
@@ -192,6 +199,7 @@ impl Default for Pace {
             allowance: (RATE_FIRST / BURSTS_A_SECOND) as i64,
             refilled_ns: 0,
             urgent_until: 0,
+            crowded_until: 0,
             was_tier: false,
             others_wait_until: 0,
             reads_paid_ns: 0,
@@ -223,6 +231,11 @@ impl Pace {
         self.allowance = self.allowance.min(0);
     }
 
+    /// A group has met a store near the fill limit, in a cluster with homes.
+    pub const fn on_crowded(&mut self, now_ns: u64) {
+        self.crowded_until = now_ns / WINDOW_NS + CROWDED_WINDOWS;
+    }
+
     /// Whether a push of `bytes` may start now. A granted push counts at once.
     pub fn grant(&mut self, now_ns: u64, work: Work, bytes: usize) -> bool {
         let is_tier = work == Work::Tier;
@@ -233,7 +246,8 @@ impl Pace {
         }
         if granted {
             self.was_tier = is_tier;
-            let weighted = (self.rate * u64::from(self.weights.of(work))).max(self.floors.of(work));
+            let floor = self.floors.of(work, self.window < self.crowded_until);
+            let weighted = (self.rate * u64::from(self.weights.of(work))).max(floor);
             let rate = if self.window < self.urgent_until { self.rate } else { weighted };
             self.allowance -= (bytes as u64 * self.rate).div_ceil(rate) as i64;
             self.granted += bytes as u64;

@@ -94,8 +94,8 @@ impl Replica {
     /// The layers that a layer reads for these pages of its block `key`. `None`: the map lacks the layer.
     pub fn stack_from(&self, context: &Context<'_>, key: BlockKey, pages: PageRange) -> Option<Stack> {
         let tree = context.shared.lineages.get(key.lineage).filter(|tree| tree.has_layer(key.layer))?;
-        let view =
-            View { handle: VolumeHandle::FIRST, top: key.layer, is_snapshot: true, frozen_since: None };
+        let (handle, top) = (VolumeHandle::FIRST, key.layer);
+        let view = View { handle, top, is_snapshot: true, is_leaving: false, frozen_since: None };
         Some(self.stack(context, Arc::clone(tree), view, key, pages))
     }
 

@@ -327,20 +327,29 @@ impl Usage {
             let all: i64 = sums.clone().map(|(_, units)| units.stored).sum();
             let saved: i64 = sums.clone().map(|(_, units)| units.saved).sum();
             let cold: i64 = sums.clone().map(|(_, units)| units.cold).sum();
-            let of_layers = sums.clone().filter(|(_, units)| tree.is_some() && units.stored > 0);
+            // For the layer of its marks, a lineage reports the data that a leaving clone still has to copy.
+            let marks = tree.map(|tree| tree.marks());
+            let of_layers = sums
+                .clone()
+                .map(|(layer, units)| (layer, if Some(layer) == marks { units.added } else { units.stored }));
+            let of_layers = of_layers.filter(|(_, units)| tree.is_some() && *units > 0);
             let tops = match tree {
                 Some(tree) => tree.units_of_tops(sums),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
             let bytes = |units: i64| u64::try_from(units).unwrap_or(0) * UNIT_SIZE as u64;
-            held.extend(of_layers.map(|(layer, units)| (lineage, layer, bytes(units.stored))));
             totals.push(StoredUsage {
                 lineage: stored,
                 bytes: bytes(all),
                 saved_bytes: bytes(saved),
                 cold_bytes: bytes(cold),
             });
+            if lineage != stored && lineages.get(lineage).is_some_and(|source| source.moves_part()) {
+                // The family still counts the blocks that were copied.
+                continue;
+            }
+            held.extend(of_layers.map(|(layer, units)| (lineage, layer, bytes(units))));
             layers.extend(tops.into_iter().filter(|(_, used, _)| *used > 0).map(|(layer, used, alone)| {
                 LayerUsage { lineage, layer, used_bytes: bytes(used), freed_bytes: bytes(alone.min(used)) }
             }));
@@ -355,7 +364,14 @@ fn count_block(tree: Option<&LayerTree>, block: &[LayerUnits], sums: &mut BTreeM
     match (tree, block) {
         // The block has moved, so its new group counts it.
         (_, [.., mark]) if mark.layer == MOVED && mark.held != 0 => {}
-        (Some(tree), _) => tree.count_block(block, sums),
+        (Some(tree), _) => {
+            tree.count_block(block, sums);
+            if tree.moves_part() && !block.iter().any(|one| one.layer == tree.marks() && one.held != 0) {
+                let left =
+                    block.iter().filter(|one| tree.moves_layer(one.layer)).map(|one| one.data.count_ones());
+                sums.entry(tree.marks()).or_default().added += i64::from(left.sum::<u32>());
+            }
+        }
         (None, [only, ..]) if only.layer == Layer(0) => {
             let sum = sums.entry(only.layer).or_default();
             sum.added += i64::from(only.data.count_ones());

@@ -263,7 +263,7 @@ mod tests {
             primary: NodeId(1),
             retried,
             ns,
-            served: Served { us, last, is_stable: false },
+            served: Served { us, last, ..Served::default() },
         };
         one.record_part(VolumeId(1), &part(None, 100_000, 60, NodeId(3)));
         two.record_part(VolumeId(1), &part(Some((9_000, Code::Busy)), 50_000, 50, NodeId(0)));

@@ -22,7 +22,7 @@ impl LineagePolicy {
     /// Clones share data, so the lineage gets the best codec that any of its volumes asks for.
     pub fn of(map: &ClusterMap, lineage: Lineage) -> Self {
         let mut policy = Self::default();
-        for volume in map.volumes.of_lineage(map.copied_from(lineage).unwrap_or(lineage)) {
+        for volume in map.readers(lineage) {
             let origin = volume.snapshot_of.and_then(|id| map.volumes.get(&id)).unwrap_or(volume);
             policy.compression = policy.compression.max(origin.compression);
             policy.was_compressed |= origin.was_compressed;

@@ -35,8 +35,9 @@ use xsan_formats::limits::{FRAME_DATA_MAX, IO_TIMEOUT};
 use xsan_formats::map::{Access, ClusterMap, Durability, Node, Volume};
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::WaitingRequest;
-use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE};
+use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, UNIT_SIZE};
 
+use super::crowding::Crowding;
 use super::ledger::{Connection, DirtyVolumes, Ledger};
 use super::minimum::{Accounts, Minimums};
 use super::moves::MovedBlocks;
@@ -124,6 +125,7 @@ pub struct VolumeClient {
     /// Shared zeroes for every write-zeroes, so that such a request never waits for a buffer.
     zeroes: PageData,
     pub(super) moved: MovedBlocks,
+    crowding: Crowding,
     minimums: Minimums,
     quotas: Rc<Quotas>,
     dirty: Rc<DirtyVolumes>,
@@ -178,6 +180,7 @@ impl VolumeClient {
             pending,
             zeroes,
             moved: MovedBlocks::default(),
+            crowding: Crowding::default(),
             minimums: Minimums::new(accounts),
             quotas: Rc::new(Quotas::new(tenants)),
             dirty,
@@ -199,6 +202,7 @@ impl VolumeClient {
     /// Takes a newer map.
     pub fn on_map(&self, map: &ClusterMap) {
         self.pending.on_map(map);
+        self.crowding.on_map(map, self.transport.now_ns());
         self.dirty.on_map(map, self.transport.node());
     }
 
@@ -392,16 +396,55 @@ impl VolumeClient {
                     let retried = retried.map(|(first_ns, code)| (sent_ns - first_ns, code));
                     self.transport
                         .observe_part(context.volume, &PartTimes { primary: node, retried, ns, served });
+                    if served.is_crowded {
+                        Box::pin(self.delay_crowded(context, route.group, &operation)).await;
+                    }
                     return Ok(reply);
                 }
                 Ok(Answer::Flushed(_)) => return Err(Code::FrameInvalid),
                 Err(Code::Moved) if self.on_moved(context, key, route) => {}
                 Err(code) => {
                     retried = Some((retried.map_or(sent_ns, |(first_ns, _)| first_ns), code));
-                    Box::pin(self.pause_waiting(&mut backoff, context, code, wait.as_ref())).await?;
+                    if code == Code::StorageFull {
+                        Box::pin(self.await_room(context, route.group, wait.as_ref())).await?;
+                    } else {
+                        Box::pin(self.pause_waiting(&mut backoff, context, code, wait.as_ref())).await?;
+                    }
                 }
             }
         }
+    }
+
+    /// Delays the answer to a write that has taken new room in a crowded store.
+    async fn delay_crowded(&self, context: &Context, group: GroupId, operation: &GroupOperation) {
+        let units = match operation {
+            GroupOperation::Write { pages, .. } => pages.units().count(),
+            _ => 1,
+        };
+        let (write, bytes) = ((context.volume, group), (units * UNIT_SIZE) as u64);
+        let ns = self.crowding.delay_ns(&self.transport.map(), write, bytes, self.transport.now_ns());
+        // Timers are coarser. The account keeps the debt.
+        if ns >= BACKOFF_FIRST.as_nanos() as u64 {
+            self.transport.observe_limited(context.volume, ns);
+            monoio::time::sleep(Duration::from_nanos(ns)).await;
+        }
+    }
+
+    /// Waits before a write that has found no room is sent again, or returns the error that ends it.
+    async fn await_room(
+        &self,
+        context: &Context,
+        group: GroupId,
+        wait: Option<&Wait<'_>>,
+    ) -> Result<(), Code> {
+        let (write, now_ns) = ((context.volume, group), self.transport.now_ns());
+        let has_time = now_ns + 2 * (BACKOFF_MAX.as_nanos() as u64) < context.deadline_ns;
+        if !self.crowding.expects_room(&self.transport.map(), write, now_ns) || !has_time {
+            return Err(Code::StorageFull);
+        }
+        wait.iter().for_each(|wait| wait.on_refused(Code::StorageFull));
+        monoio::time::sleep(BACKOFF_MAX).await;
+        context.check_client()
     }
 
     /// Waits before the next retry, or returns the error that ends the request.
@@ -637,7 +680,7 @@ impl Volumes for VolumeClient {
     fn snapshots(&self, name: &str) -> Vec<(String, VolumeHandle)> {
         let map = self.transport.map();
         let Some(volume) = map.volume_named(name) else { return Vec::new() };
-        let snapshots = map.volumes.of_lineage(volume.lineage).filter(|other| other.snapshot_of.is_some());
+        let snapshots = comparable(&map, volume).filter(|other| other.snapshot_of.is_some());
         snapshots.map(|snapshot| (snapshot.name.clone(), snapshot.handle)).collect()
     }
 
@@ -683,6 +726,11 @@ impl Volumes for VolumeClient {
         }
         result
     }
+}
+
+/// The volumes and snapshots whose blocks are in the same groups as those of `volume`.
+fn comparable<'a>(map: &'a ClusterMap, volume: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+    map.volumes.of_lineage(volume.lineage).filter(|other| other.is_leaving == volume.is_leaving)
 }
 
 fn export(volume: &Volume, token: FencingToken) -> Export {

@@ -186,7 +186,7 @@ impl DirtyGroups {
         if lost.is_empty() {
             return;
         }
-        let pools = [Some(volume.pool), map.moves.get(&volume.lineage).map(|one| one.pool)];
+        let pools = [Some(volume.pool), map.move_of(volume).map(|one| one.pool)];
         let restored = self.is_restored.load(SeqCst).then(|| map.groups_with_blocks(volume));
         for group in lost.iter().filter(|group| pools.contains(&Some(group.id.pool()))) {
             let mut listed = self.listed();

@@ -24,6 +24,7 @@ pub mod wire;
 pub mod writers;
 
 mod client;
+mod crowding;
 mod minimum;
 mod moves;
 mod waits;

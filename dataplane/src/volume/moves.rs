@@ -41,7 +41,7 @@ fn direction(map: &ClusterMap, from: Lineage) -> Option<Direction> {
 impl MovedBlocks {
     /// Returns the route to a volume's block.
     pub fn locate(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex) -> Route {
-        let moving = map.moves.get(&volume.lineage);
+        let moving = map.move_of(volume);
         let direction = moving.and_then(|_| direction(map, volume.lineage));
         let has_moved = || {
             let lineages = self.0.borrow();
@@ -103,7 +103,7 @@ impl VolumeClient {
     pub(super) fn pools(&self, context: &Context) -> Vec<PoolId> {
         let map = self.transport.map();
         let Some(volume) = map.volumes.get(&context.volume) else { return vec![context.pool] };
-        let moves_to = map.moves.get(&volume.lineage).map(|one| one.pool);
+        let moves_to = map.move_of(volume).map(|one| one.pool).filter(|pool| *pool != volume.pool);
         [volume.pool].into_iter().chain(moves_to).collect()
     }
 
@@ -154,7 +154,7 @@ mod tests {
         let early = moved.locate(&map, &volume, index);
         assert!(!moved.add(&map, &volume, index, early), "a newer map explains the answer");
         let (to, since) = (Lineage(9), MapVersion(1));
-        let one = Move { to, pool: PoolId(2), stage: MoveStage::Copying, since, turns: 0 };
+        let one = Move { to, pool: PoolId(2), stage: MoveStage::Copying, since, turns: 0, marks: None };
         map.moves.insert(Lineage(1), one);
         let first = moved.locate(&map, &volume, index);
         assert_eq!(first.lineage, Lineage(1));

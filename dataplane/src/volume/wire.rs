@@ -5,7 +5,7 @@
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockIndex, Epoch, GroupId, Layer, NodeId, VolumeHandle};
 use xsan_formats::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
-use xsan_formats::map::Durability;
+use xsan_formats::map::{Durability, Room};
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
 use xsan_formats::wire::header::{Header, Opcode, flags};
 use xsan_formats::wire::replication::PlaceMeta;
@@ -217,7 +217,8 @@ pub fn reply_frame(
     let mut header = Header::new(opcode);
     header.request_id = number;
     (header.offset, header.epoch) = (served.us, Epoch(served.last.0));
-    header.flags = if served.is_stable { flags::STABLE } else { 0 };
+    let room = if served.is_crowded { Room::Crowded } else { Room::Free };
+    header.flags = room.to_flags() | if served.is_stable { flags::STABLE } else { 0 };
     let mut frame = Frame::new(header);
     match reply {
         Reply::Done | Reply::Data(None) => {}
@@ -288,7 +289,9 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
     }
     let bytes = |data: Option<Buffer>| data.ok_or(Code::FrameInvalid);
     let is_stable = frame.header.flags & flags::STABLE != 0;
-    let served = Served { us: frame.header.offset, last: NodeId(frame.header.epoch.0), is_stable };
+    let is_crowded = Room::from_flags(frame.header.flags) != Room::Free;
+    let served =
+        Served { us: frame.header.offset, last: NodeId(frame.header.epoch.0), is_stable, is_crowded };
     match frame.header.opcode {
         Opcode::WriteReply => Ok(Answer::Reply(Reply::Done, served)),
         Opcode::ReadReply if frame.data.is_none() => Ok(Answer::Reply(Reply::Data(None), served)),

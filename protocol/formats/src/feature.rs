@@ -110,6 +110,10 @@ impl FeatureLevel {
     pub const DIVIDED_DEVICES: Self = Self::WHOLE_COPIES;
     /// The groups of a home have one set of members for each of its stores.
     pub const HOME_SETS: Self = Self::WHOLE_COPIES;
+    /// Policies have the locality `auto`, and the writers of a crowded home slow down.
+    pub const AUTO_HOMES: Self = Self::WHOLE_COPIES;
+    /// A clone can leave its family.
+    pub const LEAVING_CLONES: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

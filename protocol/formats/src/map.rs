@@ -253,6 +253,8 @@ pub struct Volume {
     pub writers_since: Option<MapVersion>,
     /// Its exports to NVMe hosts. `None`: its present content was never exported.
     pub nvme: Option<Box<proto::NvmeNamespace>>,
+    /// It moves to a lineage of its own: see `Move::marks`. Its snapshots and clones inherit this.
+    pub is_leaving: bool,
 }
 
 /// Which clients may open a volume.
@@ -569,7 +571,7 @@ impl ClusterMap {
     /// Returns the groups that can have blocks of a volume. `None`: it moves, or is so large that nearly all can.
     pub fn groups_with_blocks(&self, volume: &Volume) -> Option<BTreeSet<GroupId>> {
         const BLOCKS_MAX: u32 = 4096;
-        let pool = self.pools.get(&volume.pool).filter(|_| self.moves.get(&volume.lineage).is_none())?;
+        let pool = self.pools.get(&volume.pool).filter(|_| self.move_of(volume).is_none())?;
         let blocks = u32::try_from(volume.size_bytes.div_ceil(BLOCK_SIZE as u64)).ok();
         let blocks = 0..blocks.filter(|blocks| *blocks <= BLOCKS_MAX)?;
         Some(blocks.map(|block| pool.group_of(volume.lineage, BlockIndex(block))).collect())
@@ -577,7 +579,7 @@ impl ClusterMap {
 
     /// The pools that may have data of a volume, each with the lineage of that data. Its own comes first.
     pub fn pools_with_data(&self, volume: &Volume) -> impl Iterator<Item = (&Pool, Lineage)> {
-        let destination = self.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Announced);
+        let destination = self.move_of(volume).filter(|one| one.stage != MoveStage::Announced);
         let all =
             [(volume.pool, volume.lineage)].into_iter().chain(destination.map(|one| (one.pool, one.to)));
         all.filter_map(|(pool, lineage)| Some((self.pools.get(&pool)?, lineage)))

@@ -118,6 +118,8 @@ mutations! {
     StoreReturnsUnnoticed: "a returned disk is opened while the map still has the members of its last opening",
     MoveUnconfirmed: "a stage of a move begins before all data processes know the stage before",
     MoveUnlocked: "clients write to a block while it is copied to another pool",
+    SharedLayersLeft: "a leaving clone gets no copy of the layers that it shares with its family",
+    FamilyFollowsMarks: "the marks of a leaving clone also send the requests of its family away",
     MovePlacedLate: "a pool accepts parts of a moving block from a primary of an old epoch",
     MoveUnflushed: "a block counts as moved before its copy is on stable media",
     MoveFillIgnored: "a move fills stores beyond the fill limit",

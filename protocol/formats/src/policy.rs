@@ -85,14 +85,19 @@ pub enum Locality {
     Any,
     /// On the node whose clients write to the volume: see [`Pool::home`](crate::map::Pool::home).
     Home,
+    /// Like `Home` for a volume without clones whose clients run on that node. Otherwise like `Any`.
+    Auto,
 }
 
 impl Locality {
+    pub const ALL: [Self; 3] = [Self::Any, Self::Home, Self::Auto];
+
     /// Returns `None` if only a newer release knows the number.
     pub fn from_message(number: i32) -> Option<Self> {
         Some(match proto::Locality::try_from(number).ok()? {
             proto::Locality::Any => Self::Any,
             proto::Locality::Home => Self::Home,
+            proto::Locality::Auto => Self::Auto,
         })
     }
 
@@ -100,6 +105,7 @@ impl Locality {
         match self {
             Self::Any => proto::Locality::Any as i32,
             Self::Home => proto::Locality::Home as i32,
+            Self::Auto => proto::Locality::Auto as i32,
         }
     }
 
@@ -108,6 +114,7 @@ impl Locality {
         match self {
             Self::Any => "any",
             Self::Home => "home",
+            Self::Auto => "auto",
         }
     }
 }

@@ -107,6 +107,9 @@ cluster! {
     FlattenVolume: Tenant changes Repeatable, needs POLICIES "volumes can have snapshots",
         tenant(name: volume) -> whole,
         sdk[flatten_volume(name: &str) -> Volume];
+    /// Flattens a clone, and begins to copy the data that it shares with others. An empty `policy` keeps the present one.
+    SeparateVolume: Operator changes Repeatable, needs LEAVING_CLONES "clones can leave their family",
+        sdk[separate_volume(name: &str, policy: &str) -> Volume];
     /// Makes a volume the parent of a libvirt pool. Its size limits all files together. An empty `pool` ends that.
     ServePool: Operator changes Repeatable, needs POLICIES "libvirt pools can be created",
         sdk[serve_pool(volume: &str, pool: &str) -> Volume];

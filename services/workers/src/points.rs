@@ -77,7 +77,18 @@ impl Reading {
             Some(base) => Some(self.open(base, None).await?),
             None => None,
         };
-        let new = self.open(&snapshot, since).await?;
+        let new = match self.open(&snapshot, since).await {
+            // The clone may have left its family since the offer. Without `since`, all pages are compared.
+            Err(status) if request.is_base_origin => {
+                tracing::info!(
+                    snapshot,
+                    "a clone is compared with its origin page by page: {}",
+                    status.message()
+                );
+                self.open(&snapshot, None).await?
+            }
+            opened => opened?,
+        };
         let mut sender = match request.only_digest {
             true => Sender::digest(&new),
             false => Sender::changes(&new, base.as_ref(), request.offset),

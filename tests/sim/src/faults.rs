@@ -97,7 +97,9 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 11] = [
+pub const FAULTS_RARE: [&str; 13] = [
+    "clone left its family",
+    "volume left its family",
     "disk returned",
     "path replaced with operations in flight",
     "pool got a successor",

@@ -188,9 +188,10 @@ impl World {
                 let known = known.filter(|map| moves::volume(map).is_some());
                 let map = known.as_deref().unwrap_or_else(|| self.control.state.map());
                 let volume = moves::volume(map);
-                let moves_to = volume.and_then(|volume| map.moves.get(&volume.lineage));
+                let moves_to = volume.and_then(|volume| map.move_of(volume));
                 let ids = volume.map(|volume| volume.pool).into_iter().chain(moves_to.map(|one| one.pool));
-                let pools = ids.filter_map(|pool| map.pools.get(&pool));
+                let ids = BTreeSet::from_iter(ids);
+                let pools = ids.iter().filter_map(|pool| map.pools.get(pool));
                 let cover = self.begin_flush(host);
                 let needed = |pool: &Pool| {
                     cover.as_ref().map_or_else(|| pool.groups().collect(), |cover| cover.groups(pool))

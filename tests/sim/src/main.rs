@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use xsan_formats::mutation::Mutation;
 use xsan_sim::{
-    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
-    Violation,
+    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan,
+    RETURN_SEEDS, Summary, Violation,
 };
 
 /// A run of this many seeds must meet every kind of fault.
@@ -227,7 +227,9 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
         let lasting = Mutation::LeaseWithoutMaps as usize..=Mutation::LeaderStays as usize;
         let paths = Mutation::PathUnconfirmed as usize..=Mutation::PathUnconfirmed as usize;
         let returns = Mutation::StoreReturnsUnnoticed as usize..=Mutation::StoreReturnsUnnoticed as usize;
+        let leaving = Mutation::SharedLayersLeft as usize..=Mutation::FamilyFollowsMarks as usize;
         let families = [
+            (leaving, LEAVING_SEEDS.start),
             (cold, COLD_SEEDS.start),
             (lasting, LASTING_SEEDS.start),
             (paths, PATH_SEEDS.start),

@@ -1,5 +1,6 @@
 //! An operator moves the volume to another pool and back, while clients use it. Some moves are reversed.
-//! In some runs the volume also has a home, which follows its writers. In others, its pool gets another number of groups.
+//! In some runs the volume also has a home, which follows its writers. In others, its pool gets another number of groups,
+//! or it or its clone leaves their family.
 //!
 //! Checked invariant: a store that is clearly above the fill limit takes no part of a move that must obey it.
 //!
@@ -8,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use xsan_control_core::state::command::{Command, SetPolicy, SettingsChange};
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, Flatten, LeaveFamily, SetPolicy, SettingsChange};
 use xsan_control_core::timing::{HOME_DELAY_MAX, HOME_DELAY_MIN};
 use xsan_dataplane::replication::GroupOperation;
 use xsan_dataplane::store::StoreSpace;
@@ -16,7 +18,7 @@ use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_formats::cold::COLD_AFTER_MS;
 use xsan_formats::error::{Code, Retry};
-use xsan_formats::ids::{BlockKey, GroupId, VolumeId};
+use xsan_formats::ids::{BlockKey, GroupId, VolumeHandle, VolumeId};
 use xsan_formats::map::{ClusterMap, Durability, Group, MoveStage, Pool, Room, Volume};
 use xsan_formats::policy::{Locality, Media, Priority, Spread};
 use xsan_formats::proto::PolicyChange;
@@ -131,6 +133,9 @@ impl World {
     }
 
     pub fn fault_move(&mut self, host: usize, _: usize) {
+        if self.plan.has_leaving_clones() && !self.random.one_in(20) {
+            return self.fault_leave_family(host);
+        }
         let map = self.control.state.map();
         let Some(volume) = volume(map) else { return };
         let present = map.moves.get(&volume.lineage).map(|_| volume.lineage.0);
@@ -147,6 +152,26 @@ impl World {
                 self.propose(host, Command::SetPolicy(SetPolicy { volume: VOLUME.0, policy, related: true }))
             }
         }
+    }
+
+    fn fault_leave_family(&mut self, host: usize) {
+        let Some(&(clone, _)) = self.clones().first() else { return };
+        // As in `fault_move`.
+        if self.listed_wiped_stores() >= usize::from(self.plan.replica_count) {
+            return;
+        }
+        let policy = ["", "", POLICIES[0].0, POLICIES[1].0][self.random.index(4)].to_owned();
+        let volume = if self.random.one_in(2) { clone } else { VOLUME };
+        self.propose(host, Command::Flatten(Flatten { volume: clone.0 }));
+        self.propose(host, Command::LeaveFamily(LeaveFamily { volume: volume.0, policy }));
+    }
+
+    /// The volume or snapshot whose handle is in a key. Without leaving clones, all have the routes of the volume.
+    fn reader<'a>(&self, map: &'a ClusterMap, key: BlockKey) -> Option<&'a Volume> {
+        if !self.plan.has_leaving_clones() || key.handle() == VolumeHandle::FIRST {
+            return volume(map);
+        }
+        map.volumes.values().find(|volume| volume.handle == key.handle())
     }
 
     /// Gives the common pool of the volume a successor, or reverses the move there. The leader does the rest.
@@ -235,7 +260,14 @@ impl World {
     }
 
     /// Notes the stages of moves that were committed.
-    pub fn note_moves(&mut self, command: &Command) {
+    pub fn note_moves(&mut self, before: &ClusterState, command: &Command) {
+        let has_left = |one: &&Volume| {
+            let now = self.control.state.map().volumes.get(&one.id);
+            one.is_leaving && one.snapshot_of.is_none() && now.is_some_and(|now| !now.is_leaving)
+        };
+        if let Some(id) = before.map().volumes.values().find(has_left).map(|one| one.id) {
+            self.count(if id == VOLUME { "volume left its family" } else { "clone left its family" });
+        }
         match command {
             Command::AdvanceMove(advance) if advance.stage == MoveStage::Copying as u32 => {
                 self.count("volume moved to another pool")
@@ -276,7 +308,7 @@ impl World {
     /// The route to a block, as a host knows it. `key` names the block by its first lineage.
     pub fn locate(&self, host: usize, key: BlockKey) -> Option<Route> {
         let process = self.hosts[host].process.as_ref()?;
-        Some(process.moved.locate(&process.map, volume(&process.map)?, key.index))
+        Some(process.moved.locate(&process.map, self.reader(&process.map, key)?, key.index))
     }
 
     /// The group and lineage of a block, after all moves.
@@ -290,7 +322,7 @@ impl World {
     /// Takes the answer that a block has moved.
     pub fn on_moved(&mut self, host: usize, key: BlockKey, route: Route) {
         if let Some(process) = &self.hosts[host].process
-            && let Some(volume) = volume(&process.map)
+            && let Some(volume) = self.reader(&process.map, key)
         {
             self.places.moved += u64::from(process.moved.add(&process.map, volume, key.index, route));
         }

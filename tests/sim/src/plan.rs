@@ -29,6 +29,8 @@ pub const GROWING_SEEDS: std::ops::Range<u64> = 5_000_000..6_000_000;
 pub const PATH_SEEDS: std::ops::Range<u64> = 6_000_000..7_000_000;
 /// In these seeds, devices fail often, and return to their running processes. A third of them has cold data.
 pub const RETURN_SEEDS: std::ops::Range<u64> = 7_000_000..8_000_000;
+/// In these seeds, the volume or its clone leaves their family. A third of them has cold data.
+pub const LEAVING_SEEDS: std::ops::Range<u64> = 8_000_000..9_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -211,6 +213,7 @@ impl Plan {
     pub const fn level_of_data_plane(&self, map: MapVersion) -> FeatureLevel {
         let is_old = self.seed % 8 == 3 || self.seed % 8 == 7 && map.0 < 60;
         if is_old
+            && !self.has_leaving_clones()
             && self.weights.snapshot > 0
             && self.cold.is_none()
             && self.lasting.is_none()
@@ -220,6 +223,10 @@ impl Plan {
         } else {
             FeatureLevel::HIGHEST
         }
+    }
+
+    pub const fn has_leaving_clones(&self) -> bool {
+        self.seed >= LEAVING_SEEDS.start && self.seed < LEAVING_SEEDS.end
     }
 
     pub const fn compression(&self) -> Compression {
@@ -269,6 +276,20 @@ impl Plan {
             let mut plan =
                 std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
             (plan.weights.fail_device, plan.weights.fail_flush) = (100, 40);
+            if (seed / 3).is_multiple_of(3) {
+                plan.cool(&mut random);
+            }
+            return plan;
+        }
+        if LEAVING_SEEDS.contains(&seed) {
+            let suits = |plan: &Self| {
+                plan.weights.snapshot > 0 && plan.weights.move_data > 0 && plan.crowded.is_none()
+            };
+            let mut plan =
+                std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
+            // A clone needs a snapshot that was read completely.
+            (plan.weights.snapshot, plan.weights.move_data, plan.fault_interval_ns) = (300, 100, 20 * MS);
+            (plan.parts, plan.part_ns) = (plan.parts.min(3), plan.part_ns.clamp(SECOND, 3 * SECOND));
             if (seed / 3).is_multiple_of(3) {
                 plan.cool(&mut random);
             }

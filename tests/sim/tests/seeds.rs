@@ -7,7 +7,8 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use xsan_sim::{
-    COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
+    COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan,
+    RETURN_SEEDS, Summary,
 };
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
@@ -124,4 +125,13 @@ fn disks_return_to_running_processes_without_a_violation() {
     let mut total = Summary::default();
     RETURN_SEEDS.take(4).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("disk returned"), "{total:?}");
+}
+
+#[test]
+fn clones_leave_their_family_without_a_violation() {
+    let mut total = Summary::default();
+    LEAVING_SEEDS.take(6).for_each(|seed| total.add(&run(seed)));
+    for fault in ["clone left its family", "volume left its family"] {
+        assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
+    }
 }

@@ -1,5 +1,7 @@
 //! A volume with the locality `home` has its primaries on the node of its writers.
 
+use std::time::Duration;
+
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::GroupId;
 use xsan_tests::cluster::node::node_name;
@@ -12,6 +14,11 @@ const BLOCKS: u64 = 64;
 
 fn run(cluster: &Cluster, line: &str) -> serde_json::Value {
     cluster.cli_json(&line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// Opens a volume as a program on the node does.
+fn connect_locally(cluster: &Cluster, index: usize, name: &str) -> Client {
+    Client::connect(cluster.node(index).socket(), name, Duration::from_secs(60)).unwrap()
 }
 
 fn write(client: &mut Client, generation: u8) {
@@ -115,4 +122,27 @@ fn a_client_that_writes_nothing_does_not_keep_the_home() {
     verify(&mut reader, 1);
     let status = cluster.control().volume("vm").unwrap();
     assert_eq!((status.home, status.moving_to), (node_name(1), String::new()));
+}
+
+/// A home of 184 MiB refused writes after 181 MiB, while the other nodes were nearly empty.
+#[test]
+fn a_guest_gets_a_home_without_asking_and_writes_more_than_that_holds() {
+    let cluster = Cluster::start_small(4).unwrap();
+    for name in ["vm", "remote"] {
+        cluster.create_volume(name, "256MiB", 2).unwrap();
+    }
+    drop(cluster.connect(1, "remote").unwrap());
+    let mut guest = connect_locally(&cluster, 1, "vm");
+    let home = |name| cluster.control().volume(name).unwrap().home;
+    assert_eq!([home("vm"), home("remote")], [node_name(1), String::new()]);
+    for index in 0..BLOCKS {
+        guest
+            .write(index * BLOCK, &vec![index as u8; BLOCK as usize])
+            .unwrap_or_else(|error| panic!("block {index}: {error}"));
+    }
+    let mut read = vec![0; BLOCK as usize];
+    for index in 0..BLOCKS {
+        guest.read(index * BLOCK, &mut read).unwrap();
+        assert!(read.iter().all(|byte| *byte == index as u8), "block {index} differs");
+    }
 }

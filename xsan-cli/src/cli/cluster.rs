@@ -91,7 +91,7 @@ pub enum Setting {
         /// From 1, which spares clients most, to 100
         value: u32,
     },
-    /// Set how long the writers of a volume with locality home stay on another node before its data follows
+    /// Set how long the writers of a volume with locality home or auto stay on another node before its data follows
     #[command(after_help = "Example:\n  xsan-cli cluster set home-delay 6h")]
     HomeDelay {
         /// Time, for example 10min, 1h or 7d

@@ -241,6 +241,8 @@ pub enum Locality {
     Any,
     /// The node whose clients write to the volume. It also holds a copy of all its data
     Home,
+    /// Like home, for a volume without clones that a guest or another program on a node uses; otherwise any
+    Auto,
 }
 
 impl Locality {
@@ -248,6 +250,7 @@ impl Locality {
         match self {
             Self::Any => policy::Locality::Any,
             Self::Home => policy::Locality::Home,
+            Self::Auto => policy::Locality::Auto,
         }
         .to_message()
     }

@@ -23,7 +23,7 @@ pub enum VmCommand {
         The volume becomes exclusive: a second virtual machine cannot use it.\n\
         If storage fails, the virtual machine pauses, and continues once storage is back.\n\
         A snapshot becomes a read-only disk. With --bus vhost-user, the virtual machine must be shut off.\n\
-        The fastest disk has --bus vhost-user, and a volume whose policy has --locality home.")]
+        The fastest disk has --bus vhost-user, and a volume with a home, which xsan-cli volume info shows.")]
     Attach {
         /// Name of the virtual machine in libvirt
         vm: String,

@@ -160,11 +160,19 @@ pub enum VolumeCommand {
         name: String,
     },
     /// Detach a clone from its snapshot, which can then be deleted
-    #[command(after_help = "Example:\n  xsan-cli volume flatten web-7\n\n\
-        No data is copied. So the clone moves to other devices only together with its origin.")]
+    #[command(after_help = "Examples:\n  xsan-cli volume flatten web-7\n  \
+        xsan-cli volume flatten web-7 --copy --policy gold\n\n\
+        Without --copy, no data is copied. So the clone moves to other devices only together with its origin.\n\
+        The copy runs while clients use the volume. xsan-cli task list shows it. It cannot be cancelled.")]
     Flatten {
         #[command(flatten)]
         name: VolumeName,
+        /// Also copy the data that it shares with other volumes, so that it can have its own policy and home
+        #[arg(long)]
+        copy: bool,
+        /// The policy of the copy. Default: that of the volume
+        #[arg(long, requires = "copy", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        policy: Option<String>,
     },
     /// Show which parts of a volume or snapshot may be unreadable, because replicas or fragments are down or damaged
     #[command(after_help = "Example:\n  xsan-cli volume missing vm-1\n\n\
@@ -364,7 +372,13 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
-        VolumeCommand::Flatten { name } => {
+        VolumeCommand::Flatten { name, copy: true, policy } => {
+            let volume = client.separate_volume(name.get(), &policy.unwrap_or_default()).await;
+            let volume = volume.about("volume", name.get())?;
+            let done = if volume.is_leaving { "being copied out of its family" } else { "without a family" };
+            Ok(describe_changed(client, &volume, as_json, done).await)
+        }
+        VolumeCommand::Flatten { name, .. } => {
             let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "detached from its snapshot").await)
         }

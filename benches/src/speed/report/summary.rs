@@ -55,5 +55,5 @@ fn costs(report: &Report<'_>) -> Rows {
     let cpu = |name| row("CPU time", name, Metric::Cpu, microseconds);
     let bytes =
         row("device bytes for each byte", "sustained", Metric::DeviceBytes, |value| format!("{value:.1}"));
-    vec![report.heads("cost"), cpu("read-32"), cpu("write-1m"), cpu("sustained"), bytes]
+    vec![report.heads("cost"), cpu("read-32"), cpu("write-32"), cpu("write-1m"), cpu("sustained"), bytes]
 }

@@ -11,7 +11,7 @@ use xsan_common::config::size::{Amount, Size};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
+use xsan_protocol::ids::{BlockIndex, Layer, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
@@ -21,7 +21,7 @@ use xsan_protocol::proto::{ObjectStore, UsableSpace};
 use xsan_protocol::units::BLOCK_SIZE;
 
 use super::forecast;
-use super::moves::{describe, describe_fragments, describe_replicas};
+use super::moves::{describe, describe_fragments, describe_replicas, first_moving};
 use super::survey::Survey;
 use super::usage::Stored;
 
@@ -30,11 +30,12 @@ type Rooms = BTreeMap<(NodeId, StoreId), i128>;
 
 /// Returns the refusal of the first new move in `after` that does not fit.
 ///
-/// `stored` returns the data of a lineage.
+/// `stored` returns the data of a lineage, and `held` the bytes of one of its layers.
 pub fn refuse_too_large(
     survey: &Survey,
     after: &ClusterState,
     stored: impl Fn(Lineage) -> Stored,
+    held: impl Fn(Lineage, Layer) -> u64,
 ) -> Option<Refusal> {
     let (map, limit) = (after.map(), after.settings().fill_limit_percent);
     let mut rooms = rooms(survey, &stored);
@@ -42,13 +43,21 @@ pub fn refuse_too_large(
     let mut moves: Vec<Lineage> = map.moves.keys().copied().collect();
     moves.sort_by_key(is_new);
     for lineage in moves {
-        let Some(volume) = after.volumes_of(lineage).next() else { continue };
+        let Some(volume) = first_moving(after, lineage) else { continue };
         let (from, to) = (&map.pools[&volume.pool], &map.pools[&after.destination(volume)]);
-        let bytes = i128::from(stored(lineage).bytes());
+        // A clone that leaves its family frees nothing before its copy is complete.
+        let (bytes, freed) = match volume.is_leaving {
+            true => (
+                map.leaving_layers(lineage).keys().map(|layer| held(lineage, *layer)).sum(),
+                Stored::default(),
+            ),
+            false => (stored(lineage).bytes(), stored(lineage)),
+        };
+        let bytes = i128::from(bytes);
         let (replicas, fragments) = (Layout::replicas(after, to), Layout::fragments(after, to));
         let mut cold_rooms = rooms_for_fragments(&replicas, &rooms);
-        release(after, from, stored(lineage), 1, &mut cold_rooms);
-        release(after, from, stored(lineage), 1, &mut rooms);
+        release(after, from, freed, 1, &mut cold_rooms);
+        release(after, from, freed, 1, &mut rooms);
         // All data passes through the replicas. It stays there if only they have the room.
         let fragments = fragments.filter(|fragments| {
             volume.cold_after_ms != 0
@@ -79,7 +88,7 @@ pub fn refuse_stopped_pool(survey: &Survey, after: &ClusterState) -> Option<Refu
     let mut new = after.map().moves.keys().filter(|lineage| !survey.state.map().moves.contains_key(*lineage));
     new.find_map(|lineage| {
         let stopped = after.stopped_groups_of_move(*lineage, |member| survey.serves_member(member));
-        let volume = after.volumes_of(*lineage).next().filter(|_| stopped > 0)?;
+        let volume = first_moving(after, *lineage).filter(|_| stopped > 0)?;
         let object = describe_volume(&volume.name);
         let message = format!(
             "{object} would stop, because {stopped} of its new groups have too few replicas on live nodes"

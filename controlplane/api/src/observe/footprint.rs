@@ -47,7 +47,7 @@ impl<'a> Footprints<'a> {
         let wanted = &map.pools[&self.survey.state.destination(volume)];
         let (mut bytes, mut least, mut most) = (Some((0, 0, 0)), Some(u8::MAX), u8::MAX);
         for volume in [volume].into_iter().chain(partner) {
-            let moved = map.moves.get(&volume.lineage).map(|one| (one.pool, one.to));
+            let moved = map.move_of(volume).map(|one| (one.pool, one.to));
             for (pool, lineage) in [(volume.pool, volume.lineage)].into_iter().chain(moved) {
                 let pool = &map.pools[&pool];
                 bytes = bytes.zip(self.usage.stored(lineage)).map(|((hot, cold, raw), more)| {

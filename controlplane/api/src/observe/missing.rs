@@ -18,7 +18,7 @@ const BLOCKS_MAX: u64 = 1 << 18;
 pub fn ranges(survey: &Survey, volume: &Volume, offset: u64) -> proto::ListMissingReply {
     let (map, block_bytes) = (survey.state.map(), BLOCK_SIZE as u64);
     // A block that moves needs both of its groups.
-    let destination = map.moves.get(&volume.lineage).map(|one| (one.pool, one.to));
+    let destination = map.move_of(volume).map(|one| (one.pool, one.to));
     let places = [(volume.pool, volume.lineage)].into_iter().chain(destination);
     let places = Vec::from_iter(places.filter_map(|(pool, lineage)| Some((map.pools.get(&pool)?, lineage))));
     let groups = places.iter().flat_map(|(pool, lineage)| pool.groups().map(move |id| (pool, *lineage, id)));

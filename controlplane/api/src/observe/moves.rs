@@ -46,17 +46,22 @@ fn on_devices(pool: &Pool, noun: &str, media: Media) -> String {
     format!("{}{noun} on {devices}", if pool.encrypted { "encrypted " } else { "" })
 }
 
-/// Where the data of a lineage moves. Empty if it does not move.
-pub fn moving_to(state: &ClusterState, lineage: Lineage) -> String {
-    let volume =
-        state.map().volumes.of_lineage(lineage).next().filter(|_| state.map().moves.contains_key(&lineage));
-    volume.map_or_else(String::new, |volume| {
-        let pool = &state.map().pools[&state.destination(volume)];
-        match state.changes_group_count(lineage) {
-            true => format!("{} groups with {}", pool.group_count, describe(state, pool)),
-            false => describe(state, pool),
+/// Where the data of a volume moves. Empty if it does not move.
+pub fn moving_to(state: &ClusterState, volume: &Volume) -> String {
+    let pool = &state.map().pools[&state.destination(volume)];
+    match state.map().move_of(volume) {
+        None => String::new(),
+        Some(_) if volume.is_leaving => format!("a copy of its own, with {}", describe(state, pool)),
+        Some(_) if state.changes_group_count(volume.lineage) => {
+            format!("{} groups with {}", pool.group_count, describe(state, pool))
         }
-    })
+        Some(_) => describe(state, pool),
+    }
+}
+
+/// The oldest volume that moves away from a lineage. Messages about the move name it.
+pub fn first_moving(state: &ClusterState, from: Lineage) -> Option<&Volume> {
+    state.map().moving_volumes(from).find(|volume| volume.snapshot_of.is_none())
 }
 
 /// Estimates the move of some volumes from one pool to another.

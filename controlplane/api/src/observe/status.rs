@@ -219,7 +219,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         state: of_volume.word().to_owned(),
         attached: state.attached(volume),
         locked_by: state.locks().nodes(volume.id).into_iter().map(|node| state.node_name(node)).collect(),
-        moving_to: moves::moving_to(state, volume.lineage),
+        moving_to: moves::moving_to(state, volume),
         holds: state.hold_statuses(volume.id),
         absent_clients: state.clients().absent(volume).map(|client| state.describe_client(client)).collect(),
         policy_is_label: state.has_label(volume),
@@ -237,7 +237,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
 
 /// Describes an object store or file system.
 pub fn object_store(state: &ClusterState, store: &proto::ObjectStore) -> proto::ObjectStoreStatus {
-    let moving_to = |id| moves::moving_to(state, state.map().volumes[&VolumeId(id)].lineage);
+    let moving_to = |id| moves::moving_to(state, &state.map().volumes[&VolumeId(id)]);
     let mut moves = [store.data_volume, store.metadata_volume].into_iter().map(moving_to);
     let moving_to = moves.find(|to| !to.is_empty()).unwrap_or_default();
     proto::ObjectStoreStatus { moving_to, ..state.object_store_status(store) }

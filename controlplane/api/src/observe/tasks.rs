@@ -17,7 +17,7 @@ use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto::{Task, TaskKind, TaskState, TaskStatus, WorkProgress};
 
 use super::keepers::count_groups;
-use super::moves::moving_to;
+use super::moves::{first_moving, moving_to};
 use super::survey::Survey;
 use super::usage::Usage;
 use super::{Context, fan_out};
@@ -122,7 +122,11 @@ impl Progress {
             all.insert(id, work);
         };
         for (from, one) in map.moves.iter() {
-            add(move_id(*from, one), one.since.0, usage.stored_bytes(*from), usage.stored_bytes(one.to));
+            let left =
+                one.marks.map_or_else(|| usage.stored_bytes(*from), |marks| usage.held_bytes(*from, marks));
+            // A primary that does not know this stage yet counts nothing as left.
+            let left = left.filter(|_| one.marks.is_none() || usage.stored_bytes(one.to) != Some(0));
+            add(move_id(*from, one), one.since.0, left, usage.stored_bytes(one.to));
         }
         for (volume, since) in map.volumes.values().filter_map(|volume| Some((volume, volume.erasing_since?)))
         {
@@ -207,13 +211,13 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
         }
     };
     let moves = map.moves.iter().filter_map(|(from, one)| {
-        let volume = state.volumes_of(*from).next()?;
+        let volume = first_moving(state, *from)?;
         let shown = match one.stage {
             MoveStage::Announced => TaskState::Waiting,
             _ if one.is_returning() => TaskState::Reversing,
             _ => TaskState::Running,
         };
-        let (object, detail) = (describe_volume(&volume.name), format!("to {}", moving_to(state, *from)));
+        let (object, detail) = (describe_volume(&volume.name), format!("to {}", moving_to(state, volume)));
         Some(own(
             TaskKind::Move,
             move_id(*from, one),

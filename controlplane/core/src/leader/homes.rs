@@ -17,6 +17,8 @@ use crate::time::BootTime;
 
 /// Interval of the search for writers that are not at home, which visits all volumes.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Clones on several nodes leave the home of their template after this time. One node would serve all of them.
+const SCATTERED_DELAY: Duration = Duration::from_secs(120);
 /// No home begins to move while this many lineages move. The guests of a whole host may have migrated.
 const MOVES_MAX: usize = 4;
 
@@ -43,9 +45,12 @@ impl Homes {
         if state.map().moves.keys().filter(counts).count() >= MOVES_MAX {
             return None;
         }
-        let is_due = |since: &BootTime| now.since(*since) >= state.settings().home_delay;
-        let mut due =
-            self.away.iter().filter(|(_, (pool, since))| is_due(since) && has_room(state, usage, pool));
+        let is_due = |lineage: Lineage, since: BootTime| {
+            let (waited, delay) = (now.since(since), state.settings().home_delay);
+            waited >= delay || waited >= SCATTERED_DELAY && state.has_scattered_clones(lineage)
+        };
+        let mut due = (self.away.iter())
+            .filter(|(lineage, (pool, since))| is_due(**lineage, *since) && has_room(state, usage, pool));
         let (lineage, (pool, _)) = due.next()?;
         let (lineage, home) = (*lineage, state.possible_pool(pool.clone()).home);
         // If the move does not begin, the next attempt follows after another delay.

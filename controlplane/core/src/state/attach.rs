@@ -129,7 +129,11 @@ impl ClusterState {
         let id = volume.id;
         let is_used = volume.attached_nodes.iter().any(|attached| *attached != node);
         let is_free = !is_used && !is_owned_by_other(volume, owner);
-        if volume.snapshot_of.is_some() || is_free && self.claims.of(id).next().is_none() {
+        let is_snapshot = volume.snapshot_of.is_some();
+        if !is_snapshot {
+            self.note_opener(id, node, command.is_local, touched);
+        }
+        if is_snapshot || is_free && self.claims.of(id).next().is_none() {
             return self.grant(id, node, owner, touched);
         }
         let claim = Claim {

@@ -165,6 +165,10 @@ pub enum StateError {
     )]
     VolumeMoving { name: String },
     #[error(
+        "volume {name} is being copied out of its family, which cannot be reversed; wait until xsan-cli task list no longer shows the move"
+    )]
+    VolumeLeaving { name: String },
+    #[error(
         "{} is moving to another number of groups; run xsan-cli cluster set group-count-delay off, and wait until xsan-cli task list shows no move",
         describe_volume(name)
     )]
@@ -438,7 +442,9 @@ impl StateError {
             Self::PolicyInUse { .. } | Self::PolicyOfStore { .. } => Code::PolicyInUse,
             Self::MinimumAboveMaximum { .. } => Code::InvalidArgument,
             Self::MinimumsTooHigh { .. } => Code::MinimumTooHigh,
-            Self::VolumeMoving { .. } | Self::GroupCountChanging { .. } => Code::VolumeMoving,
+            Self::VolumeMoving { .. } | Self::VolumeLeaving { .. } | Self::GroupCountChanging { .. } => {
+                Code::VolumeMoving
+            }
             Self::DataShared { .. } | Self::StoreShared { .. } => Code::DataShared,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
@@ -540,6 +546,7 @@ impl StateError {
             | Self::CodeTooWide { object, .. }
             | Self::CodeLacksEncryption { object, .. } => object.clone(),
             Self::VolumeMoving { name }
+            | Self::VolumeLeaving { name }
             | Self::GroupCountChanging { name }
             | Self::DataShared { name, .. }
             | Self::MinimumsTooHigh { name, .. } => describe_volume(name),

@@ -48,7 +48,7 @@ impl ClusterState {
     pub fn changes_group_count(&self, lineage: Lineage) -> bool {
         let ends = self.map.moves.get(&lineage).zip(self.volumes_of(lineage).next());
         ends.is_some_and(|(one, volume)| {
-            places_alike(&self.map.pools[&one.pool], &self.map.pools[&volume.pool])
+            one.marks.is_none() && places_alike(&self.map.pools[&one.pool], &self.map.pools[&volume.pool])
         })
     }
 
@@ -130,7 +130,7 @@ impl ClusterState {
         for lineage in command.lineages.iter().copied().map(Lineage) {
             if let Some(pool) = self.successor_for(lineage) {
                 self.next.volume.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?;
-                self.begin_move(lineage, pool, touched);
+                self.begin_move(lineage, pool, None, touched);
             }
         }
         Ok(Reply::Done)

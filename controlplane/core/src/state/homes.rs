@@ -1,4 +1,4 @@
-//! Homes: a lineage whose policy has the locality `home` is in a small pool that its writers' node leads.
+//! Homes: a lineage whose policy has the locality `home` or `auto` is in a small pool that its writers' node leads.
 //!
 //! A volume begins in the common pool of its policy. It changes its pool in one of three ways:
 //! - Its first open puts it into the pool of that node. It has no data yet, so nothing moves.
@@ -6,6 +6,8 @@
 //! - An operator changes the placement that its policy asks for.
 //!
 //! Every node where a volume of the lineage is attached counts as a writer. Snapshots do not count.
+//! With `auto`, a lineage gets a home only while it has one volume, whose writer is a program on that node.
+//! Clients from elsewhere may change their node at any time, and clones usually run on many.
 //!
 //! Why the first open needs no move
 //! 1. A request needs the token of an attachment, and the volume never had one. So no pool has data of it.
@@ -28,9 +30,10 @@ use xsan_formats::objects::is_internal;
 use xsan_formats::placement::{Candidate, HeldGroups, Placement, place_at_home, place_in_sets};
 use xsan_formats::policy::{Locality, Policy};
 
+use super::cold::replicas_min;
 use super::command::{MoveHome, Reply};
 use super::error::StateError;
-use super::policy::places_alike;
+use super::policy::{places_alike, pool_of};
 use super::volume::roles_per_store;
 use super::{ClusterState, Departure, Touched};
 
@@ -53,11 +56,68 @@ pub(super) fn at_home(pool: &Pool, home: Option<NodeId>) -> Pool {
 }
 
 impl ClusterState {
-    /// Whether a volume follows a policy with the locality `home`.
-    fn wants_home(&self, volume: &Volume) -> bool {
-        self.policies.recorded(&volume.policy).is_some_and(|policy| policy.locality == Locality::Home)
-            && self.volumes.get(volume.id).follows_policy
-            && !is_internal(&volume.name)
+    /// The locality of the policy that a volume follows.
+    fn locality(&self, volume: &Volume) -> Locality {
+        let follows = self.volumes.get(volume.id).follows_policy && !is_internal(&volume.name);
+        let policy = self.policies.recorded(&volume.policy).filter(|_| follows);
+        policy.map_or(Locality::Any, |policy| policy.locality)
+    }
+
+    /// Whether a volume follows a policy that gives homes.
+    pub fn wants_home(&self, volume: &Volume) -> bool {
+        self.locality(volume) != Locality::Any
+    }
+
+    /// Whether a volume with this locality may get a new home at `node`.
+    fn may_settle(&self, volume: &Volume, locality: Locality, node: NodeId) -> bool {
+        self.may_settle_alone(volume, locality, node)
+            && (locality == Locality::Home || self.volumes_of(volume.lineage).nth(1).is_none())
+    }
+
+    /// The same for a volume without its family.
+    fn may_settle_alone(&self, volume: &Volume, locality: Locality, node: NodeId) -> bool {
+        match locality {
+            Locality::Any => false,
+            Locality::Home => true,
+            Locality::Auto => {
+                self.volumes.get(volume.id).local_node == Some(node) && volume.access != Access::Shared
+            }
+        }
+    }
+
+    /// Returns the pool for a volume that leaves its family, under a new policy or with its present rules.
+    pub(super) fn pool_of_its_own(&self, volume: &Volume, policy: Option<&Policy>) -> Pool {
+        let present = at_home(&self.map.pools[&volume.pool], None);
+        let rules = policy.map_or_else(
+            || present.clone(),
+            |policy| {
+                let kept = present.replica_count.max(replicas_min(policy.erasure));
+                let count = Some(policy.replica_count).filter(|count| *count != 0).unwrap_or(kept);
+                Pool { group_count: present.group_count.min(GROUPS_PER_POOL), ..pool_of(policy, count) }
+            },
+        );
+        let locality = policy.map_or_else(|| self.locality(volume), |policy| policy.locality);
+        let home = match volume.attached_nodes[..] {
+            [node] if self.may_settle_alone(volume, locality, node) => Some(node),
+            _ => None,
+        };
+        self.with_first_group_count(self.possible_pool(at_home(&rules, home)), volume.size_bytes)
+    }
+
+    /// Notes whether the client that opens a volume at `node` runs there.
+    pub(super) fn note_opener(&mut self, id: VolumeId, node: NodeId, is_local: bool, touched: &mut Touched) {
+        let before = self.volumes.get(id).local_node;
+        let local_node = if is_local { Some(node) } else { before.filter(|before| *before != node) };
+        if local_node != before && self.feature_level() >= FeatureLevel::AUTO_HOMES {
+            self.volumes.edit(id).local_node = local_node;
+            touched.volumes.insert(id);
+        }
+    }
+
+    /// Whether different volumes of a lineage are open on different nodes, as the clones of a template are.
+    pub fn has_scattered_clones(&self, lineage: Lineage) -> bool {
+        let mut open = self.volumes_of(lineage).filter(|volume| !volume.attached_nodes.is_empty());
+        open.next().is_some_and(|first| open.any(|other| other.attached_nodes != first.attached_nodes))
     }
 
     fn writers(&self, lineage: Lineage) -> Vec<NodeId> {
@@ -73,9 +133,14 @@ impl ClusterState {
         if !self.volumes_of(lineage).all(|volume| self.wants_home(volume)) || !self.may_move(lineage) {
             return None;
         }
+        let is_home = |node: &NodeId| {
+            let may_settle = |volume| self.may_settle(volume, self.locality(volume), *node);
+            self.has_store_for(pool, *node)
+                && (pool.home == Some(*node) || self.volumes_of(lineage).all(may_settle))
+        };
         let home = match self.writers(lineage)[..] {
             [] => return None,
-            [node] => Some(node).filter(|node| self.has_store_for(pool, *node)),
+            [node] => Some(node).filter(is_home),
             _ => None,
         };
         (home != pool.home).then(|| at_home(pool, home))
@@ -90,7 +155,7 @@ impl ClusterState {
             && !self.refuses_lost_blocks(lineage)
     }
 
-    fn is_in_move(&self, lineage: Lineage) -> bool {
+    pub(super) fn is_in_move(&self, lineage: Lineage) -> bool {
         self.map.moves.contains_key(&lineage) || self.map.moves.to(lineage).is_some()
     }
 
@@ -194,18 +259,20 @@ impl ClusterState {
         if policy.locality == Locality::Any || is_internal(&volume.name) {
             return at_home(rules, None);
         }
-        let one = self.map.moves.get(&volume.lineage);
+        let one = self.map.move_of(volume);
         let ends = [self.destination(volume), volume.pool].into_iter().chain(one.map(|one| one.pool));
         let ends = ends.map(|pool| &self.map.pools[&pool]);
         let fitting = ends.filter(|end| places_alike(end, &at_home(rules, end.home)));
         // Only the leader moves a home while the placement stays. A move can only go on or turn back.
-        let is_kept = self.wants_home(volume);
+        let is_kept = self.locality(volume) == Locality::Home || policy.locality == Locality::Auto;
         match fitting.min_by_key(|end| !is_kept && end.home.is_none()) {
             Some(end) if is_kept || one.is_some() || end.home.is_some() => at_home(rules, end.home),
             _ => {
                 let home = match self.writers(volume.lineage)[..] {
                     [] => rules.home,
-                    [node] => Some(node),
+                    [node] if rules.home == Some(node) || self.may_settle(volume, policy.locality, node) => {
+                        Some(node)
+                    }
                     _ => None,
                 };
                 self.possible_pool(at_home(rules, home))
@@ -224,7 +291,10 @@ impl ClusterState {
         let has_layers =
             self.map.layers.range((lineage, Layer(0))..=(lineage, Layer(u32::MAX))).next().is_some();
         let is_plain = !has_layers && !self.is_in_move(lineage) && volume.erasing_since.is_none();
-        if !is_plain || !self.wants_home(volume) || volume.access == Access::Shared {
+        if !is_plain
+            || !self.may_settle(volume, self.locality(volume), node)
+            || volume.access == Access::Shared
+        {
             return;
         }
         let wanted = self.possible_pool(at_home(&self.map.pools[&volume.pool], Some(node)));

@@ -103,9 +103,14 @@ impl ClusterState {
         hit
     }
 
-    /// Returns those of `groups` that have blocks of a lineage. At level `GUARDS`, one that no client has opened has none.
-    fn groups_of_lineage(&self, lineage: Lineage, groups: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
-        let largest = self.map.volumes.of_lineage(lineage).max_by_key(|volume| volume.size_bytes);
+    /// The volumes and snapshots that leave a lineage, or the others. The two kinds have their blocks in different groups.
+    fn part_of(&self, (lineage, is_leaving): (Lineage, bool)) -> impl Iterator<Item = &Volume> {
+        self.map.volumes.of_lineage(lineage).filter(move |volume| volume.is_leaving == is_leaving)
+    }
+
+    /// Returns those of `groups` that have blocks of such a part. At level `GUARDS`, a lineage that no client has opened has none.
+    fn groups_of_part(&self, part: (Lineage, bool), groups: &BTreeSet<GroupId>) -> BTreeSet<GroupId> {
+        let (lineage, largest) = (part.0, self.part_of(part).max_by_key(|volume| volume.size_bytes));
         let is_unopened = |volume: &Volume| self.volumes.get(volume.id).is_unopened;
         let is_empty =
             self.feature_level() >= FeatureLevel::GUARDS && self.volumes_of(lineage).all(is_unopened);
@@ -119,13 +124,24 @@ impl ClusterState {
         groups: &BTreeSet<GroupId>,
         touched: &mut Touched,
     ) {
-        let mut lost = self.groups_of_lineage(lineage, groups);
+        for is_leaving in [false, true] {
+            self.refuse_blocks_of_part((lineage, is_leaving), groups, touched);
+        }
+    }
+
+    fn refuse_blocks_of_part(
+        &mut self,
+        part: (Lineage, bool),
+        groups: &BTreeSet<GroupId>,
+        touched: &mut Touched,
+    ) {
+        let mut lost = self.groups_of_part(part, groups);
         let has_record = self.feature_level() >= FeatureLevel::GUARDS;
         // Each snapshot and clone has the list, so all groups of large pools would not fit into a message.
         if lost.len() > 2 * usize::from(GROUPS_PER_POOL) && groups.len() == self.map.groups.len() {
             lost = [GroupId::ALL].into();
         }
-        let ids = self.map.volumes.of_lineage(lineage).map(|volume| volume.id).filter(|_| !lost.is_empty());
+        let ids = self.part_of(part).map(|volume| volume.id).filter(|_| !lost.is_empty());
         for id in Vec::from_iter(ids) {
             let volume = &mut self.map.volumes[&id];
             if has_record {
@@ -146,7 +162,8 @@ impl ClusterState {
         let volumes = self.map.volumes.values().filter(|volume| !is_internal(&volume.name));
         for lineage in BTreeSet::from_iter(volumes.map(|volume| volume.lineage)) {
             let ids = Vec::from_iter(self.map.volumes.of_lineage(lineage).map(|volume| volume.id));
-            let lost = self.groups_of_lineage(lineage, &self.map.emptied_groups(&self.map.volumes[&ids[0]]));
+            let lost =
+                self.groups_of_part((lineage, false), &self.map.emptied_groups(&self.map.volumes[&ids[0]]));
             for id in ids {
                 let volume = &mut self.map.volumes[&id];
                 if volume.has_lost_blocks || !lost.is_empty() {

@@ -35,6 +35,7 @@ pub mod image;
 pub mod invariants;
 mod keepers;
 pub mod labels;
+mod leaving;
 mod limits;
 mod lists;
 pub mod locks;

@@ -16,7 +16,7 @@ use super::{ClusterState, Touched, VolumePrivate, lineage_of};
 impl ClusterState {
     /// The pool in which the data of a volume will be when its move has ended.
     pub fn destination(&self, volume: &Volume) -> PoolId {
-        let one = self.map.moves.get(&volume.lineage).filter(|one| one.stage != MoveStage::Turning);
+        let one = self.map.move_of(volume).filter(|one| one.stage != MoveStage::Turning);
         one.map_or(volume.pool, |one| one.pool)
     }
 
@@ -50,7 +50,8 @@ impl ClusterState {
         let present = self.map.moves.get(&volume.lineage).copied();
         let is_end = |pool: PoolId| places_alike(&self.map.pools[&pool], wanted);
         let can_reverse = self.feature_level() >= FeatureLevel::MOVE_CONTROL;
-        if present.is_some_and(|one| !can_reverse || !is_end(volume.pool) && !is_end(one.pool)) {
+        let is_fixed = |one: Move| !can_reverse || one.marks.is_some();
+        if present.is_some_and(|one| is_fixed(one) || !is_end(volume.pool) && !is_end(one.pool)) {
             return Err(self.refusal_while_moving(volume));
         }
         self.next.volume.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?;
@@ -63,24 +64,33 @@ impl ClusterState {
             self.reverse(volume.lineage, one, touched);
             return Ok(());
         }
-        if let Some(lost) =
-            self.volumes_of(volume.lineage).find(|one| one.has_lost_blocks || !one.lost_groups.is_empty())
-        {
-            return Err(StateError::BlocksLost { name: lost.name.clone() });
-        }
-        self.volumes_of(volume.lineage).try_for_each(|one| match one.erasing_since {
-            Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),
-            None => Ok(()),
-        })?;
+        self.check_movable(volume.lineage)?;
         let pool = self.pool_for(&volume.name, wanted, touched)?;
         if can_reverse {
             self.remember_earlier(volume.lineage, touched);
         }
-        self.begin_move(volume.lineage, pool, touched);
+        self.begin_move(volume.lineage, pool, None, touched);
         Ok(())
     }
 
+    /// Refuses a new move of a lineage that has lost blocks or is being truncated.
+    pub(super) fn check_movable(&self, lineage: Lineage) -> Result<(), StateError> {
+        self.next.volume.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?;
+        if let Some(lost) =
+            self.volumes_of(lineage).find(|one| one.has_lost_blocks || !one.lost_groups.is_empty())
+        {
+            return Err(StateError::BlocksLost { name: lost.name.clone() });
+        }
+        self.volumes_of(lineage).try_for_each(|one| match one.erasing_since {
+            Some(_) => Err(StateError::VolumeErasing { name: one.name.clone() }),
+            None => Ok(()),
+        })
+    }
+
     pub(super) fn refusal_while_moving(&self, volume: &Volume) -> StateError {
+        if let Some(leaving) = self.volumes_of(volume.lineage).find(|one| one.is_leaving) {
+            return StateError::VolumeLeaving { name: leaving.name.clone() };
+        }
         let name = volume.name.clone();
         match self.changes_group_count(volume.lineage) {
             true => StateError::GroupCountChanging { name },
@@ -130,6 +140,9 @@ impl ClusterState {
         let from = self.map.copied_from(lineage).unwrap_or(lineage);
         let one = self.map.moves.get(&from).copied().filter(|one| one.stage != MoveStage::Done);
         let one = one.ok_or(StateError::TaskEnded { number: cancel.lineage })?;
+        if let Some(leaving) = self.volumes_of(from).find(|one| one.is_leaving) {
+            return Err(self.refusal_while_moving(leaving));
+        }
         if !one.is_returning() {
             let earlier = |volume: &Volume| (volume.id, self.volumes.earlier(volume.id).cloned());
             let has_new_policy = !self.changes_group_count(from);
@@ -200,7 +213,13 @@ impl ClusterState {
     }
 
     /// Begins to move a lineage to another pool.
-    pub(super) fn begin_move(&mut self, from: Lineage, pool: PoolId, touched: &mut Touched) {
+    pub(super) fn begin_move(
+        &mut self,
+        from: Lineage,
+        pool: PoolId,
+        marks: Option<Layer>,
+        touched: &mut Touched,
+    ) {
         // Lineages have the numbers of volumes.
         let to = self.next.volume;
         self.next.volume = VolumeId(to.0 + 1);
@@ -211,6 +230,7 @@ impl ClusterState {
             stage: MoveStage::Announced,
             since: self.next_version(),
             turns: 0,
+            marks,
         };
         self.map.moves.insert(from, one);
         touched.lineages.insert(from);
@@ -231,6 +251,10 @@ impl ClusterState {
         touched.lineages.insert(from);
         let next = match stage {
             MoveStage::Announced => MoveStage::Copying,
+            MoveStage::Copying if one.marks.is_some() => {
+                self.switch_part(from, one, touched);
+                MoveStage::Done
+            }
             MoveStage::Copying => {
                 self.forget_earlier(from, touched);
                 self.switch_to(from, one, touched);
@@ -255,7 +279,7 @@ impl ClusterState {
         self.switch_to(from, one, touched);
         self.map.moves.remove(&from);
         let (stage, since, turns) = (MoveStage::Copying, self.next_version(), one.turns.wrapping_add(1));
-        self.map.moves.insert(one.to, Move { to: from, pool, stage, since, turns });
+        self.map.moves.insert(one.to, Move { to: from, pool, stage, since, turns, marks: None });
         for id in [pool, one.pool].iter().flat_map(|pool| self.map.pools[pool].groups()) {
             let group = self.map.groups.get_mut(&id).expect("a pool has all its groups");
             group.epoch = group.epoch.next();
@@ -279,10 +303,12 @@ impl ClusterState {
         touched.lineages.insert(to);
     }
 
-    /// Ends the move of a lineage whose last volume was deleted.
+    /// Ends a move whose last volume was deleted.
     pub(super) fn drop_move(&mut self, lineage: Lineage, touched: &mut Touched) {
-        if self.map.volumes.of_lineage(lineage).next().is_none() && self.map.moves.remove(&lineage).is_some()
-        {
+        let is_empty =
+            |one: &Move| one.stage != MoveStage::Done && self.map.moving_volumes(lineage).next().is_none();
+        if self.map.moves.get(&lineage).is_some_and(is_empty) {
+            self.map.moves.remove(&lineage);
             touched.lineages.insert(lineage);
         }
     }

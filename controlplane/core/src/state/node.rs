@@ -52,6 +52,9 @@ impl ClusterState {
         if founding {
             self.map.cluster_id = new.cluster_id.clone();
             self.map.feature_level = new.feature_level;
+            if command.has_auto_homes && new.feature_level >= FeatureLevel::AUTO_HOMES {
+                self.policies.give_auto_homes(touched)?;
+            }
         }
         let node = Node {
             id,

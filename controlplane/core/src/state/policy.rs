@@ -101,7 +101,11 @@ impl ClusterState {
         if self.policies.get(&change.name).is_some() {
             return Err(StateError::PolicyExists { name: change.name.clone() });
         }
-        let new = Policy { name: change.name.clone(), ..Policy::default() };
+        let new = Policy {
+            name: change.name.clone(),
+            locality: self.policies.first_locality(),
+            ..Policy::default()
+        };
         let policy = changed(&new, change, self.feature_level())?;
         self.check_keepers_fit(&format!("policy {}", policy.name), &pool_of(&policy, policy.replica_count))?;
         self.policies.set(policy.clone(), touched)?;
@@ -191,6 +195,16 @@ impl ClusterState {
         let (id, name, related) = (VolumeId(command.volume), command.policy.as_str(), command.related);
         let policy =
             self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })?;
+        self.give_policy(id, &policy, related, touched)
+    }
+
+    pub(super) fn give_policy(
+        &mut self,
+        id: VolumeId,
+        policy: &Policy,
+        related: bool,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
         self.check_is_volume(id)?;
         let named = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         let all = Vec::from_iter(std::iter::once(named).chain(self.files_following(named)).map(|one| one.id));
@@ -198,7 +212,7 @@ impl ClusterState {
         for id in &all {
             let volume = self.map.volumes[id].clone();
             let family = Vec::from_iter(self.volumes_of(volume.lineage).map(|one| one.id));
-            if let Some(wanted) = self.other_pool(&volume, &policy, false) {
+            if let Some(wanted) = self.other_pool(&volume, policy, false) {
                 let wanted = self.with_first_group_count(wanted, size_bytes);
                 self.move_to(
                     &volume,
@@ -208,7 +222,7 @@ impl ClusterState {
                 )?;
             }
             for id in if related { family } else { vec![*id] } {
-                self.follow(id, &policy, touched);
+                self.follow(id, policy, touched);
             }
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
@@ -321,7 +335,9 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
     // Earlier releases ignore the field, and this one must reach the same state. `api` refuses it there.
     let locality = match change.locality.filter(|_| level >= FeatureLevel::HOMES) {
         None => before.locality,
-        Some(number) => Locality::from_message(number).ok_or_else(|| unknown("locality"))?,
+        Some(number) => Locality::from_message(number)
+            .filter(|locality| *locality != Locality::Auto || level >= FeatureLevel::AUTO_HOMES)
+            .ok_or_else(|| unknown("locality"))?,
     };
     let limits = changed_limits(&object, before.limits, change.limits.unwrap_or_default())?;
     let name = before.name.clone();

@@ -97,6 +97,7 @@ impl ClusterState {
             has_id_serial: self.has_id_serials(),
             erasing_since: None,
             is_claimed: false,
+            is_leaving: false,
             compression: first.compression,
             priority: first.priority,
             // `publish_cold_after` sets it.

@@ -7,7 +7,8 @@ use super::*;
 fn tree() -> LayerTree {
     let parents = [(0, None), (1, Some(0)), (2, Some(1)), (3, Some(1)), (4, Some(2))];
     let parents = parents.into_iter().map(|(layer, parent)| (Layer(layer), parent.map(Layer))).collect();
-    let view = |handle, top, is_snapshot| View { handle, top, is_snapshot, frozen_since: None };
+    let view =
+        |handle, top, is_snapshot| View { handle, top, is_snapshot, is_leaving: false, frozen_since: None };
     let views = vec![
         view(VolumeHandle(9), Layer(1), true),
         view(VolumeHandle(0), Layer(4), false),
@@ -69,8 +70,10 @@ fn a_part_that_arrives_while_its_move_turns_obeys_the_fill_limit() {
         }
         let volume = Volume { id: VolumeId(1), lineage: Lineage(1), pool: PoolId(1), ..Volume::default() };
         map.volumes.insert(volume.id, volume);
-        map.moves
-            .insert(Lineage(1), Move { to: Lineage(2), pool: PoolId(2), stage, since: MapVersion(1), turns });
+        map.moves.insert(
+            Lineage(1),
+            Move { to: Lineage(2), pool: PoolId(2), stage, since: MapVersion(1), turns, marks: None },
+        );
         let mut lineages = Lineages::default();
         lineages.update(&map);
         lineages.room_needed(Lineage(2))

@@ -142,13 +142,14 @@ impl Primary {
 
     /// Zeroes the units of a block that nothing reads. Returns `false` if that has to wait.
     fn free_unread(&mut self, context: &mut Context<'_>, key: BlockKey, left: &mut usize) -> bool {
-        let is_moving = context.shared.lineages.get(key.lineage).is_some_and(|tree| tree.is_moving());
-        if !is_moving && context.shared.lineages.is_deleted(key) {
+        let tree = context.shared.lineages.get(key.lineage);
+        let moves_whole = tree.is_some_and(|tree| tree.is_moving() && !tree.moves_part());
+        if !moves_whole && context.shared.lineages.is_deleted(key) {
             return self.zero_unread(context, key, PageRange::new(0, PAGES_PER_BLOCK as u16), left);
         }
         let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return true };
         if tree.is_moving() {
-            return self.move_block(context, key, tree.is_turning(), left);
+            return !tree.moves_layer(key.layer) || self.move_block(context, &tree, key, left);
         }
         if !self.erase_block(context, &tree, key, left) {
             return false;

@@ -55,7 +55,7 @@ impl Primary {
         for FlushWait { request, started_ns, .. } in self.flushes.take_covered(flushed) {
             self.complete_under_lease(
                 context,
-                Done { request, started_ns, last: NodeId(0), is_stable: false },
+                Done { request, started_ns, last: NodeId(0), is_stable: false, is_crowded: false },
             );
         }
         if self.flushes.needs_round(acked) {

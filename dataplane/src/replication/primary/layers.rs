@@ -92,8 +92,8 @@ impl Primary {
             context.complete(waiting.request.id, Err(Code::StaleEpoch));
             return None;
         };
-        if tree.is_moving() {
-            match self.has_moved(context, key) {
+        if tree.moves_view(view) {
+            match self.has_moved(context, &tree, key) {
                 Some(false) => {}
                 Some(true) => {
                     context.complete(waiting.request.id, Err(Code::Moved));

@@ -133,6 +133,14 @@ impl Primary {
         admitted
     }
 
+    /// Whether the cluster has homes, and the store of a member is near the fill limit.
+    pub(super) fn is_crowded(&self, context: &Context<'_>) -> bool {
+        context.shared.home_fill_percent.is_some_and(|percent| {
+            self.members.iter().any(|member| member.room.is_some_and(|(_, room)| room != Room::Free))
+                || !context.stores.view(self.replica.store).is_below(percent)
+        })
+    }
+
     /// Returns the least room that the store of any member has for moving data.
     /// `None`: a member has not reported recently, and is asked now.
     pub(super) fn least_room(&mut self, context: &mut Context<'_>) -> Option<Room> {

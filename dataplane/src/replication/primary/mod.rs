@@ -108,6 +108,8 @@ pub(super) struct Primary {
     /// A learner that needs no kept entry counts as complete.
     journals: BTreeMap<NodeId, Seq>,
     in_flight: VecDeque<InFlight>,
+    /// An entry of the next request takes new room in a crowded store.
+    takes_crowded_room: bool,
     waiting: VecDeque<Waiting>,
     partial_writes: Vec<PartialWriteLock>,
     copies: Vec<Copy>,
@@ -138,12 +140,14 @@ struct Done {
     last: NodeId,
     /// The write is on stable media of every member.
     is_stable: bool,
+    is_crowded: bool,
 }
 
 impl Done {
     fn answer(self, context: &mut Context<'_>) {
+        let Self { is_stable, is_crowded, .. } = self;
         let served =
-            Served { is_stable: self.is_stable, ..Served::since(self.started_ns, context.now_ns, self.last) };
+            Served { is_stable, is_crowded, ..Served::since(self.started_ns, context.now_ns, self.last) };
         context.out.push(Action::Complete { request: self.request, result: Ok(Reply::Done), served });
     }
 }
@@ -165,6 +169,7 @@ impl Primary {
             quorum: None,
             journals: BTreeMap::new(),
             in_flight: VecDeque::new(),
+            takes_crowded_room: false,
             waiting: VecDeque::new(),
             partial_writes: Vec::new(),
             copies: Vec::new(),
@@ -252,7 +257,11 @@ impl Primary {
                     context.shared.full_stores.remove(&(from, member.store));
                 }
                 member.is_packing = header.flags & flags::PACKING != 0;
-                member.room = Some((context.now_ns, Room::from_flags(header.flags)));
+                let room = Room::from_flags(header.flags);
+                member.room = Some((context.now_ns, room));
+                if room != Room::Free && context.shared.home_fill_percent.is_some() {
+                    context.shared.pace.on_crowded(context.now_ns);
+                }
             } else if header.status.is_none() {
                 self.on_learner_room(context, from, !is_full);
             }

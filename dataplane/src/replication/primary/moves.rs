@@ -12,6 +12,9 @@
 //! A block without data counts as moved, so no client ever adds one here.
 //! If the block is in one layer only, a single entry both frees it and marks it. That works in a full store too.
 //!
+//! If only a clone leaves its family, just the layers that it reads count. Its blocks always get a mark, and are not freed.
+//! Its layers and marks are deleted at the end of the move.
+//!
 //! An attempt that fails removes its parts again. So attempts that wait for room hold none.
 //!
 //! Invariants
@@ -35,6 +38,7 @@ use super::requests::Waiting;
 use crate::disk::buffers::Claim;
 use crate::replication::action::{Action, GroupOperation, Request};
 use crate::replication::context::{Context, ReadPurpose};
+use crate::replication::lineages::LayerTree;
 use crate::replication::pace::Work;
 use crate::store::{CopyReserve, PageData, ReadPages, StoreError};
 
@@ -84,16 +88,22 @@ impl Primary {
     }
 
     /// Whether the new group carries out the requests for a block. `None`: that is not known yet.
-    pub(super) fn has_moved(&mut self, context: &mut Context<'_>, key: BlockKey) -> Option<bool> {
+    pub(super) fn has_moved(
+        &mut self,
+        context: &mut Context<'_>,
+        tree: &LayerTree,
+        key: BlockKey,
+    ) -> Option<bool> {
         let acked = self.replica.acked;
-        let mark = BlockKey { layer: MOVED, ..key };
+        let mark = BlockKey { layer: tree.marks(), ..key };
         let is_marked = |through| self.replica.unit_version_after(context, mark, 0, through) != Version::ZERO;
         match (is_marked(acked), is_marked(self.replica.last.seq)) {
             (true, _) => return Some(true),
             (false, true) => return None,
             (false, false) => {}
         }
-        let layers = self.layers_of(context, key);
+        let mut layers = self.layers_of(context, key);
+        layers.retain(|layer| tree.moves_layer(*layer));
         let has_data = |through| {
             layers
                 .iter()
@@ -105,10 +115,15 @@ impl Primary {
             // Entries from before the move are about to fill or empty the block.
             _ => return None,
         }
+        // A rollback has deleted the only layer with data. The attempt may still remove the block from the new group.
+        if tree.moves_part() && self.moves.block().is_some_and(|moving| moving.key() == block_of(key)) {
+            return None;
+        }
         // A power loss of all members could bring back data that was trimmed before the move.
-        let Some(barrier) = self.moves.barrier(key.lineage) else {
+        let to = context.shared.lineages.moves_to(key.lineage).expect("the lineage moves");
+        let Some(barrier) = self.moves.barrier(to) else {
             if self.write_barrier(context, key.lineage) {
-                self.moves.on_barrier(key.lineage, self.replica.last.seq);
+                self.moves.on_barrier(to, self.replica.last.seq);
             }
             return None;
         };
@@ -117,26 +132,29 @@ impl Primary {
 
     /// Moves a block of a lineage that moves, or frees it if it has moved. Returns whether the search can go on.
     ///
-    /// While the move `is_turning`, the block stays, and only its remains in the new pool are removed.
+    /// While the move is turning, the block stays, and only its remains in the new pool are removed.
     pub(super) fn move_block(
         &mut self,
         context: &mut Context<'_>,
+        tree: &LayerTree,
         key: BlockKey,
-        is_turning: bool,
         left: &mut usize,
     ) -> bool {
         if !self.is_settled(context, key) {
             return false;
         }
-        let through = self.replica.applied;
+        let (through, is_turning) = (self.replica.applied, tree.is_turning());
         let held: Vec<(Layer, u64)> = self
             .layers_of(context, key)
             .into_iter()
             .map(|layer| (layer, self.units_after(context, BlockKey { layer, ..key }, through)))
-            .filter(|(_, units)| *units != 0)
+            .filter(|(layer, units)| *units != 0 && tree.moves_layer(*layer))
             .collect();
-        let mark = BlockKey { layer: MOVED, ..key };
+        let mark = BlockKey { layer: tree.marks(), ..key };
         if self.replica.unit_version(context, mark, 0) != Version::ZERO {
+            if tree.moves_part() {
+                return true;
+            }
             let layers = held.iter().map(|(layer, _)| *layer).chain([MOVED]);
             return layers
                 .into_iter()
@@ -193,7 +211,11 @@ impl Primary {
     fn parts_to_copy(&self, context: &Context<'_>, key: BlockKey, copied: &Versions) -> (Parts, Versions) {
         let Some(tree) = context.shared.lineages.get(key.lineage) else { return Default::default() };
         let (mut parts, mut versions, mut below) = (Parts::new(), Versions::new(), 0u64);
-        for layer in self.layers_of(context, key).into_iter().filter(|layer| tree.has_layer(*layer)) {
+        let is_left =
+            |layer| Mutation::SharedLayersLeft.is_on() && tree.moves_part() && tree.is_shared(layer);
+        let is_copied =
+            |layer: &Layer| tree.has_layer(*layer) && tree.moves_layer(*layer) && !is_left(*layer);
+        for layer in self.layers_of(context, key).into_iter().filter(is_copied) {
             let key = BlockKey { layer, ..key };
             let present = self.replica.unit_versions_after(context, key, self.replica.applied);
             let before = copied.get(&layer).copied().unwrap_or([Version::ZERO; UNITS_PER_BLOCK]);
@@ -315,16 +337,19 @@ impl Primary {
     fn mark_moved(&mut self, context: &mut Context<'_>) {
         let moving = self.moves.block().expect("the caller has checked that");
         let key = moving.key();
-        if context.shared.lineages.get(key.lineage).is_some_and(|tree| tree.is_turning()) {
+        // The volume may have been deleted, and another one of its family may move by now.
+        let is_meant = context.shared.lineages.moves_to(key.lineage) == Some(moving.target(Layer(0)).lineage);
+        let tree = context.shared.lineages.get(key.lineage).filter(|tree| is_meant && !tree.is_turning());
+        let Some((marks, moves_part)) = tree.map(|tree| (tree.marks(), tree.moves_part())) else {
             return self.fail_move(context, Code::Fenced);
-        }
+        };
         let through = self.replica.last.seq;
         let has_block =
             |layer: &Layer| self.units_after(context, BlockKey { layer: *layer, ..key }, through) != 0;
         let layers: Vec<Layer> = self.layers_of(context, key).into_iter().filter(has_block).collect();
         let (key, pages, has_data) = match layers[..] {
-            [layer] => (BlockKey { layer, ..key }, BLOCK, false),
-            _ => (BlockKey { layer: MOVED, ..key }, PageRange::new(0, 1), true),
+            [layer] if !moves_part => (BlockKey { layer, ..key }, BLOCK, false),
+            _ => (BlockKey { layer: marks, ..key }, PageRange::new(0, 1), true),
         };
         // A full store needs the mark to get free space. So it may use the reserve: a group has few marks at once.
         let view = context.stores.view(self.replica.store);

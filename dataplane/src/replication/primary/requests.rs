@@ -37,6 +37,7 @@ pub(super) struct InFlight {
     pub request: Option<RequestId>,
     /// Members confirm it only from stable media.
     pub is_stable: bool,
+    pub is_crowded: bool,
     pub page_count: u16,
     pub started_ns: u64,
 }
@@ -334,6 +335,10 @@ impl Primary {
                 Ok(())
             }
         });
+        if has_data && self.is_crowded(context) {
+            context.shared.pace.on_crowded(context.now_ns);
+            self.takes_crowded_room |= admitted.is_ok() && view.wants_room(self.id, key, pages);
+        }
         match admitted {
             Err(Code::StorageFull) if self.waits_for_cooling(context) => Err(Code::Busy),
             admitted => admitted,
@@ -449,7 +454,9 @@ impl Primary {
         is_stable: bool,
     ) {
         let (seq, pages, started_ns) = (entry.version.seq, entry.pages, context.now_ns);
-        self.in_flight.push_back(InFlight { seq, request, is_stable, page_count: pages.count, started_ns });
+        let is_crowded = request.is_some() && std::mem::take(&mut self.takes_crowded_room);
+        let page_count = pages.count;
+        self.in_flight.push_back(InFlight { seq, request, is_stable, is_crowded, page_count, started_ns });
         self.replicate(context, entry, is_stable);
     }
 
@@ -545,10 +552,8 @@ impl Primary {
                 self.on_stable_entry(flight.seq);
             }
             if let Some(request) = flight.request {
-                self.complete_under_lease(
-                    context,
-                    Done { request, started_ns: flight.started_ns, last, is_stable },
-                );
+                let InFlight { started_ns, is_crowded, .. } = flight;
+                self.complete_under_lease(context, Done { request, started_ns, last, is_stable, is_crowded });
             }
         }
         self.on_progress(context);

@@ -175,7 +175,7 @@ fn a_moved_block_counts_once_for_the_lineage_of_its_volume() {
     let to = Lineage(8);
     bench.map.moves.insert(
         LINEAGE,
-        Move { to, pool: PoolId(2), stage: MoveStage::Copying, since: MapVersion(1), turns: 0 },
+        Move { to, pool: PoolId(2), stage: MoveStage::Copying, since: MapVersion(1), turns: 0, marks: None },
     );
     bench.use_map();
     bench.change((to, 0, 0), PageRange::new(0, 1), 1);

@@ -4,7 +4,7 @@ use xsan_formats::error::Code;
 use xsan_formats::ids::VolumeHandle;
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
 
-use super::{Context, PARTS_MAX, VolumeClient};
+use super::{Context, PARTS_MAX, VolumeClient, comparable};
 use crate::replication::Reply;
 use crate::volume::request::BlockReply;
 use crate::volume::split::{self, CoverPart};
@@ -70,7 +70,7 @@ impl VolumeClient {
         let map = self.transport.map();
         // The lineage may have changed since the request began.
         let volume = map.volumes.get(&context.volume).ok_or(Code::NotFound)?;
-        let snapshot = map.volumes.of_lineage(volume.lineage).find(|one| one.handle == since);
+        let snapshot = comparable(&map, volume).find(|one| one.handle == since);
         // The snapshot may have been deleted since the client selected it.
         let size_bytes = snapshot.ok_or(Code::NotFound)?.size_bytes;
         let operations =

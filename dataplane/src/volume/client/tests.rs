@@ -679,3 +679,60 @@ fn a_slow_local_read_goes_to_the_primary_and_later_reads_do_so_at_once() {
         assert_eq!(resent_after(LOCAL_WAIT_MAX_NS).await, 1, "the third read was local again");
     });
 }
+
+/// Two stores of 1 GiB, and a pool with one replica and a home.
+fn map_with_home() -> ClusterMap {
+    let mut map = ClusterMap { feature_level: FeatureLevel::AUTO_HOMES, ..map(&[NODE, OTHER_NODE]) };
+    map.pools[&POOL].home = Some(NODE);
+    map
+}
+
+fn add_learner(map: &mut ClusterMap) {
+    let other = map.groups[&GroupId::new(POOL, 1)].members[0];
+    map.groups[&GroupId::new(POOL, 0)].members.push(Member { learner: true, ..other });
+    map.version.0 += 1;
+}
+
+#[test]
+fn the_writer_of_a_crowded_home_slows_down_only_while_replicas_move() {
+    const SECOND: u64 = 1_000_000_000;
+    let bytes_in_an_hour = |map: &ClusterMap| {
+        let (crowding, mut now_ns, mut bytes) = (Crowding::default(), 0, 0u64);
+        while now_ns < 3600 * SECOND {
+            now_ns +=
+                crowding.delay_ns(map, (VOLUME, GroupId::new(POOL, 0)), 1 << 20, now_ns).max(SECOND / 100);
+            bytes += 1 << 20;
+        }
+        bytes
+    };
+    let mut map = map_with_home();
+    let (capacity, unlimited) = (4 << 40, 360_000 << 20);
+    for node in [NODE, OTHER_NODE] {
+        map.nodes[&node].data.as_mut().unwrap().stores[0].capacity_bytes = capacity;
+    }
+    assert_eq!(bytes_in_an_hour(&map), unlimited);
+    add_learner(&mut map);
+    assert!((capacity / 400..capacity / 100).contains(&bytes_in_an_hour(&map)));
+    map.pools[&POOL].home = None;
+    assert_eq!(bytes_in_an_hour(&map), unlimited);
+}
+
+#[test]
+fn a_write_to_a_full_home_waits_for_a_move_and_then_fails_for_lack_of_space() {
+    run(async {
+        for (moves, seconds) in [(false, 13), (true, 39)] {
+            let rig = Rig::with(map_with_home());
+            if moves {
+                rig.change_map(add_learner);
+            }
+            let result = rig.zero(0, BLOCK);
+            for (index, second) in (0..=seconds).step_by(13).enumerate() {
+                rig.until_sent(index + 1).await;
+                rig.transport.now_ns.set(1 + second * 1_000_000_000);
+                rig.answer(index, Err(Code::StorageFull));
+            }
+            monoio::time::sleep(LONG).await;
+            assert!(matches!(*result.borrow(), Some(Err(Code::StorageFull))), "{result:?}");
+        }
+    });
+}

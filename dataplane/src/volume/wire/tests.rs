@@ -68,7 +68,7 @@ fn ranges_other_than_whole_pages_of_one_block_are_refused() {
 fn every_answer_is_decoded_from_its_frame() {
     let pool = BufferPool::anonymous(16 << 20);
     let status: Vec<bool> = (0..1024).map(|page| page % 3 == 0).collect();
-    let served = Served { us: 42, last: NodeId(3), is_stable: true };
+    let served = Served { us: 42, last: NodeId(3), is_stable: true, is_crowded: true };
     let frame = reply_frame(pool, 11, Reply::Status(status.clone()), served).unwrap();
     match frame_answer(frame) {
         Ok(Answer::Reply(Reply::Status(pages), told)) => assert_eq!((pages, told), (status, served)),

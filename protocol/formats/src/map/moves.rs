@@ -5,16 +5,20 @@
 //!
 //! Requests go to the old pool first, which answers for a block only if it has data of it.
 //!
+//! A clone can also move alone, and so leave its family. The old lineage then keeps all its data, and gets a mark
+//! for each moved block, in a layer of this move. Only the requests of the leaving volumes see these marks.
+//!
 //! A reversal swaps the roles of the two lineages:
 //! 1. In the stage `Turning`, no block moves. Primaries of the old pool remove all remains from both pools.
 //! 2. Then each block has data in at most one pool. One commit swaps the lineages, and gives all groups of
 //!    both pools a new epoch. So a request that was routed for the earlier direction is refused.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use imbl::OrdMap;
 
-use super::{ClusterMap, MapError, narrow};
+use super::{ClusterMap, MapError, Volume, narrow};
 use crate::ids::{Layer, Lineage, MapVersion, PoolId};
 use crate::policy::{Compression, Media};
 use crate::proto;
@@ -34,6 +38,8 @@ pub struct Move {
     pub since: MapVersion,
     /// How often the move was reversed.
     pub turns: u32,
+    /// Present if only the volumes with `is_leaving` move: the layer that takes the place of `MOVED`.
+    pub marks: Option<Layer>,
 }
 
 /// The room of a store for data that moves between pools, from most to least.
@@ -140,6 +146,36 @@ impl Moves {
 }
 
 impl ClusterMap {
+    /// The move in which the data of a volume or snapshot takes part.
+    pub fn move_of(&self, volume: &Volume) -> Option<&Move> {
+        self.moves.get(&volume.lineage).filter(|one| one.marks.is_none() || volume.is_leaving)
+    }
+
+    /// The volumes and snapshots that move away from a lineage.
+    pub fn moving_volumes(&self, from: Lineage) -> impl Iterator<Item = &Volume> {
+        self.volumes.of_lineage(from).filter(|volume| self.move_of(volume).is_some())
+    }
+
+    /// The volumes and snapshots that read the blocks of a lineage, also while they still move there.
+    pub fn readers(&self, lineage: Lineage) -> impl Iterator<Item = &Volume> {
+        let source = self.copied_from(lineage);
+        let family = self.volumes.of_lineage(source.unwrap_or(lineage));
+        family.filter(move |volume| source.is_none() || self.move_of(volume).is_some())
+    }
+
+    /// The layers that the leaving volumes and snapshots of a lineage read, each with its parent.
+    pub fn leaving_layers(&self, lineage: Lineage) -> BTreeMap<Layer, Option<Layer>> {
+        let mut layers = BTreeMap::new();
+        for volume in self.volumes.of_lineage(lineage).filter(|volume| volume.is_leaving) {
+            let mut next = Some(volume.top);
+            while let Some(layer) = next.filter(|layer| !layers.contains_key(layer)) {
+                next = self.layers.get(&(lineage, layer)).copied().flatten();
+                layers.insert(layer, next);
+            }
+        }
+        layers
+    }
+
     /// The lineage whose data is being copied to this one.
     pub fn copied_from(&self, to: Lineage) -> Option<Lineage> {
         let (from, one) = self.moves.to(to)?;
@@ -166,6 +202,7 @@ impl ClusterMap {
         let unpacks = volumes().any(|volume| volume.was_compressed)
             && volumes().all(|volume| volume.compression == Compression::None);
         let never_grows = old.code.is_none()
+            && one.marks.is_none()
             && !unpacks
             && new.replica_count <= old.replica_count
             && media(new.media) == media(old.media);
@@ -198,7 +235,8 @@ impl Move {
         let stage = MoveStage::from_number(message.stage).ok_or(MapError { field: "moves.stage", entry })?;
         let pool = PoolId(narrow(message.pool, "moves.pool", entry)?);
         let (to, since) = (Lineage(message.to), MapVersion(message.since));
-        Ok((Lineage(message.lineage), Self { to, pool, stage, since, turns: message.turns }))
+        let marks = (message.marks != 0).then_some(Layer(message.marks));
+        Ok((Lineage(message.lineage), Self { to, pool, stage, since, turns: message.turns, marks }))
     }
 
     pub fn to_message(self, lineage: Lineage) -> proto::Move {
@@ -209,6 +247,7 @@ impl Move {
             stage: self.stage as u32,
             since: self.since.0,
             turns: self.turns,
+            marks: self.marks.map_or(0, |layer| layer.0),
         }
     }
 }

@@ -152,6 +152,7 @@ pub mod flags {
     /// `offset` names the snapshot to compare with, or is `u32::MAX`.
     pub const BLOCKS: u16 = 128;
     /// Two bits with the sender's room for moving data, in `AppendOk` and `PeerInfo`. Needs feature level 5.
+    /// In `WriteReply`: the write has taken new room in a crowded store. Needs feature level 7.
     pub const ROOM: u16 = 256 | 512;
     /// The entries need no flush, because the devices have no volatile cache. Needs feature level 5.
     /// In `AppendOk` and `PeerInfo` this holds for the sender, and in `WriteReply` for all members.

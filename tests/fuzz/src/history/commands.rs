@@ -2,6 +2,7 @@
 //!
 //! Each command names objects that exist, as the API and the leader do. Many are refused all the same.
 
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::map::{Member, Volume};
 use xsan_protocol::objects::is_internal;
@@ -170,7 +171,10 @@ impl History {
         let (volume, incarnation) = (one.id.0, self.state.registered(node)?.0);
         let Some(token) = one.token_for(node).map(|token| token.0) else {
             return Some(match self.below(3) {
-                0 => Command::Open(Open { volume: one.name, node: node.0, incarnation, owner }),
+                0 => {
+                    let is_local = owner == "x" && self.state.feature_level() >= FeatureLevel::AUTO_HOMES;
+                    Command::Open(Open { volume: one.name, node: node.0, incarnation, owner, is_local })
+                }
                 _ => Command::TakeOver(TakeOver { volume, owner: self.word(&["", "", "x"]) }),
             });
         };

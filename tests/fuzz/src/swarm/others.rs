@@ -96,7 +96,7 @@ fn of_user(own: &mut History) -> Option<Command> {
 fn of_file(own: &mut History) -> Option<Command> {
     let (one, (node, incarnation)) = (own.volume()?, node(own)?);
     let (volume, lineage) = (one.id.0, one.lineage.0);
-    Some(match own.below(8) {
+    Some(match own.below(11) {
         0 => {
             let (size_bytes, kind) = (u64::from(own.below(4)) << 28, own.below(3) as i32);
             Command::ResizeFile(proto::ResizeFileRequest { volume, size_bytes, kind, run: 0 })
@@ -113,6 +113,13 @@ fn of_file(own: &mut History) -> Option<Command> {
         4 => Command::MoveHome(MoveHome { lineage, home: 0 }),
         5 => Command::MoveToSuccessors(MoveToSuccessors { lineages: vec![lineage] }),
         6 => Command::Attach(Attach { volume: one.name, node, incarnation }),
+        7..9 => {
+            Command::LeaveFamily(proto::command::LeaveFamily { volume, policy: own.word(&["", "", "gold"]) })
+        }
+        9 => {
+            let (name, locality) = (own.word(&["default", "gold"]), Some(proto::Locality::Auto.into()));
+            Command::ChangePolicy(proto::PolicyChange { name, locality, ..Default::default() })
+        }
         _ => Command::FenceGateway(proto::FenceGatewayRequest {
             store: own.pick(&own.state.catalog().stores.clone())?.id,
             node,

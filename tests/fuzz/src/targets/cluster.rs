@@ -269,6 +269,7 @@ pub fn commands() -> Vec<Command> {
             address: "10.0.0.9".into(),
             control_port: 81,
         }),
+        Command::LeaveFamily(proto::command::LeaveFamily { volume: 3, policy: String::new() }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 1 }),
         Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 8 }),
         Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1] }),

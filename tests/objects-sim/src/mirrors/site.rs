@@ -103,7 +103,13 @@ impl Site {
 
     /// Returns the token of the node's attachment. `None`: the open waits. `Err`: it was refused.
     pub fn open(&mut self, name: &str, node: u32, owner: &str) -> Result<Option<FencingToken>, String> {
-        let open = Open { volume: name.into(), node, incarnation: node.into(), owner: owner.into() };
+        let open = Open {
+            volume: name.into(),
+            node,
+            incarnation: node.into(),
+            owner: owner.into(),
+            is_local: false,
+        };
         Ok(match self.apply(&Command::Open(open))? {
             Reply::Volume(volume) => volume.token_for(NodeId(node)),
             _ => None,

@@ -252,7 +252,7 @@ impl World {
         self.control.apply(command);
         let now = self.control.state.clone();
         self.note_snapshots(&before, command);
-        self.note_moves(command);
+        self.note_moves(&before, command);
         self.note_keepers(before.map());
         let claim = before.claims().iter().find(|claim| match command {
             Command::EndOpen(end) => {

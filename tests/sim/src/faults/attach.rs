@@ -54,7 +54,10 @@ impl World {
             return self.connect_path(host, false);
         }
         let (volume, owner) = ("v".to_owned(), String::new());
-        self.propose(host, Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner }));
+        self.propose(
+            host,
+            Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner, is_local: false }),
+        );
     }
 
     /// The last client of a host closes the volume. The host opens it again for the next one.

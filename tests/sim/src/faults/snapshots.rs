@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Volumes besides the first one: at most one clone.
-    fn clones(&self) -> Vec<(VolumeId, VolumeHandle)> {
+    pub fn clones(&self) -> Vec<(VolumeId, VolumeHandle)> {
         let volumes = self.control.state.map().volumes.values();
         let clones = volumes.filter(|volume| volume.snapshot_of.is_none() && volume.id != VOLUME);
         clones.map(|volume| (volume.id, volume.handle)).collect()

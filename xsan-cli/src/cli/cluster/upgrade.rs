@@ -5,6 +5,8 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::cluster::{UpgradeView, levels, supports};
 use xsan_client::view::json;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::policy::Locality;
 use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
 
 use crate::failure::Failure;
@@ -32,10 +34,22 @@ pub async fn run(client: &ControlClient, command: UpgradeCommand, as_json: bool)
             Ok(if as_json {
                 format!("{done:#}")
             } else {
-                format!("the upgrade is finished: the cluster now uses feature level {level}")
+                let hint = homes_hint(client, level).await.unwrap_or_default();
+                format!("the upgrade is finished: the cluster now uses feature level {level}{hint}")
             })
         }
     }
+}
+
+/// Only new clusters have homes by default.
+async fn homes_hint(client: &ControlClient, level: u32) -> Option<&'static str> {
+    let policies = client.list_policies().await.ok()?;
+    let mut localities = policies.iter().flat_map(|status| &status.policy).map(|policy| policy.locality);
+    let lacks_homes = FeatureLevel::from_message(level) >= FeatureLevel::AUTO_HOMES
+        && localities.all(|locality| locality == Locality::Any.to_message());
+    lacks_homes.then_some(
+        "\nGuests are faster with a replica on their own host: xsan-cli policy set default --locality auto",
+    )
 }
 
 fn show(status: &ClusterStatusReply) -> String {

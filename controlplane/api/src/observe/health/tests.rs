@@ -171,7 +171,13 @@ fn two_nodes_that_write_to_one_volume_are_reported() {
     for node in 1..=2 {
         let (node, incarnation) = (NodeId(node), Incarnation(u64::from(node)));
         let (volume, owner) = ("vm".to_owned(), String::new());
-        state.apply(&Command::Open(Open { volume, node: node.0, incarnation: incarnation.0, owner }));
+        state.apply(&Command::Open(Open {
+            volume,
+            node: node.0,
+            incarnation: incarnation.0,
+            owner,
+            is_local: false,
+        }));
         let end = Command::EndOpen(EndOpen { volume: 1, node: node.0, owner: String::new(), granted: true });
         state.apply(&end);
     }

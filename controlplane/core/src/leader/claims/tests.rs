@@ -39,6 +39,7 @@ impl Rig {
             node: node.0,
             incarnation: incarnation.0,
             owner: owner.to_owned(),
+            is_local: false,
         }));
     }
 

@@ -25,7 +25,7 @@ impl Rig {
             state.apply(&Command::SetPoolServer(SetPoolServer { node: node.0, server: 5, replaces: 0 }));
         }
         let (volume, owner) = ("vm".to_owned(), String::new());
-        state.apply(&Command::Open(Open { volume, node: 1, incarnation: 1, owner }));
+        state.apply(&Command::Open(Open { volume, node: 1, incarnation: 1, owner, is_local: false }));
         let leases = LeaseTable::new(at(0), std::time::Duration::ZERO);
         let mut rig = Self { state, leases, claims: LockClaims::default() };
         rig.lock(1);

@@ -23,7 +23,15 @@ fn incarnation(node: u32) -> Incarnation {
 
 fn open(state: &mut ClusterState, volume: &str, node: u32, owner: &str) -> Reply {
     let (volume, owner) = (volume.to_owned(), owner.to_owned());
-    state.apply(&Command::Open(Open { volume, node, incarnation: incarnation(node).0, owner })).0
+    state
+        .apply(&Command::Open(Open {
+            volume,
+            node,
+            incarnation: incarnation(node).0,
+            owner,
+            is_local: false,
+        }))
+        .0
 }
 
 fn end(state: &mut ClusterState, node: u32, owner: &str, granted: bool) -> Reply {

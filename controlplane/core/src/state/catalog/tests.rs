@@ -12,7 +12,7 @@ fn code(state: &mut ClusterState, command: Command) -> Option<Code> {
 }
 
 fn open(volume: String, owner: &str) -> Command {
-    Command::Open(Open { volume, node: 1, incarnation: 1, owner: owner.to_owned() })
+    Command::Open(Open { volume, node: 1, incarnation: 1, owner: owner.to_owned(), is_local: false })
 }
 
 #[test]

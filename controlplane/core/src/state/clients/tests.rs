@@ -35,6 +35,7 @@ fn connect(state: &mut ClusterState, client: &VolumeClient) -> Option<Code> {
         node,
         incarnation: node.into(),
         owner: owner.clone(),
+        is_local: false,
     }));
     state.apply(&Command::EndOpen(EndOpen { volume: VM.0, node, owner, granted: true }));
     let client = Some(VolumeClient { token: token(state, node), ..client.clone() });

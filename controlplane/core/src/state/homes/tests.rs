@@ -282,3 +282,68 @@ fn the_pool_of_a_home_has_groups_for_all_its_stores() {
     assert_eq!(BTreeSet::from_iter(groups(&state, "a").map(|group| group.members[0].store)).len(), 12);
     assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&state));
 }
+
+/// A cluster of four nodes as `init` founds it, with the volumes `a` and `c`.
+fn new_cluster() -> ClusterState {
+    let mut state = sample::state(4, 3);
+    state.policies.give_auto_homes(&mut Touched::default()).expect("there are few policies");
+    for name in ["a", "c"] {
+        let new = NewVolume { policy: String::new(), ..sample::new_volume(name, 3) };
+        state.apply(&Command::CreateVolume(new.into()));
+    }
+    state
+}
+
+#[test]
+fn only_a_program_on_the_node_gets_a_home_without_asking() {
+    let mut state = new_cluster();
+    sample::open_as(&mut state, "a", 2, true);
+    open(&mut state, "c", 2);
+    assert_eq!((home(&state, "a"), home(&state, "c")), (Some(2), None));
+    assert!(state.map.moves.is_empty() && !move_home(&mut state, "c", 2));
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&state));
+
+    open(&mut state, "a", 2);
+    assert!(!move_home(&mut state, "a", 0), "another client at the same node changes nothing");
+    close(&mut state, "a", 2);
+    open(&mut state, "a", 3);
+    assert!(!move_home(&mut state, "a", 3) && move_home(&mut state, "a", 0));
+
+    sample::open_as(&mut state, "c", 2, true);
+    open(&mut state, "c", 3);
+    close(&mut state, "c", 3);
+    assert!(move_home(&mut state, "c", 2), "a look from elsewhere does not count");
+}
+
+#[test]
+fn a_family_gets_no_home_without_asking() {
+    let mut state = new_cluster();
+    sample::open_as(&mut state, "a", 2, true);
+    clone_a(&mut state);
+    sample::open_as(&mut state, "b", 3, true);
+    let lineage = volume(&state, "a").lineage;
+    assert!(state.has_scattered_clones(lineage));
+    close(&mut state, "a", 2);
+    assert!(!state.has_scattered_clones(lineage));
+    assert!(!move_home(&mut state, "b", 3) && move_home(&mut state, "b", 0));
+    end_moves(&mut state);
+
+    let leave =
+        crate::state::command::LeaveFamily { volume: volume(&state, "b").id.0, policy: String::new() };
+    state.apply(&Command::LeaveFamily(leave));
+    assert_eq!((home(&state, "a"), home(&state, "b")), (None, Some(3)));
+}
+
+#[test]
+fn the_locality_auto_passes_to_new_policies_and_moves_nothing_at_once() {
+    let mut state = new_cluster();
+    state.apply(&Command::CreatePolicy(PolicyChange { name: "gold".into(), ..Default::default() }));
+    assert_eq!(state.policies.get("gold").map(|policy| policy.locality), Some(Locality::Auto));
+
+    let mut state = sample::state(4, 3);
+    state.apply(&Command::CreatePolicy(near(Locality::Any)));
+    set_policy(&mut state, "vm", "near");
+    sample::open_as(&mut state, "vm", 2, true);
+    state.apply(&Command::ChangePolicy(near(Locality::Auto)));
+    assert!(state.map.moves.is_empty() && move_home(&mut state, "vm", 2));
+}

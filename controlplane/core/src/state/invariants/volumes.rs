@@ -36,10 +36,14 @@ fn check_move(map: &ClusterMap, from: Lineage, one: &Move) -> Checked {
     rule("its move names no future lineage or map", one.to < map.lineage_end && one.since <= map.version)?;
     rule("its move is found by its new lineage", map.moves.to(one.to) == Some((from, *one)))?;
     let first_of = |lineage| map.volumes.of_lineage(lineage).next();
+    let first_moving = map.moving_volumes(from).next();
     if one.stage == MoveStage::Done {
-        return rule("no volume is left after its move", first_of(from).is_none());
+        return rule("no volume is left after its move", first_moving.is_none());
     }
-    rule("its volumes move to another pool", first_of(from).is_some_and(|volume| volume.pool != one.pool))?;
+    let has_goal = |volume: &Volume| volume.pool != one.pool || one.marks.is_some();
+    rule("its volumes move to another pool, or leave their family", first_moving.is_some_and(has_goal))?;
+    let is_final = one.turns == 0 && one.stage != MoveStage::Turning;
+    rule("a part of it never turns back", one.marks.is_none_or(|marks| is_final && marks < map.layer_end))?;
     rule("its new lineage has no volume before the move is done", first_of(one.to).is_none())
 }
 
@@ -77,6 +81,13 @@ fn check_place(state: &ClusterState, volume: &Volume) -> Checked {
     rule("its handle is unique in its lineage", others().all(|other| other.handle != volume.handle))?;
     let is_plain = top == Layer(0) && layers_of(map, lineage).next().is_none();
     rule("its top layer exists", is_plain || map.layers.contains_key(&(lineage, top)))?;
+    let moves_part = map.moves.get(&lineage).is_some_and(|one| one.marks.is_some());
+    rule("it leaves its family only by a move", moves_part || !volume.is_leaving)?;
+    let origin = volume.snapshot_of.or(volume.cloned_from).and_then(|origin| map.volumes.get(&origin));
+    rule(
+        "it leaves exactly if its origin does",
+        origin.is_none_or(|origin| origin.is_leaving == volume.is_leaving),
+    )?;
     if volume.snapshot_of.is_some() {
         return Ok(());
     }

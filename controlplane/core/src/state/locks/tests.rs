@@ -88,7 +88,13 @@ fn only_locks_of_other_hosts_add_a_claim() {
     // The node was cut off, and has just attached the volume again.
     assert_eq!(lock(&mut state, (2, 8), LockAction::Shared, (0, 9)), Ok(vec![1]));
     let open = |node| {
-        Command::Open(Open { volume: "vm".into(), node, incarnation: u64::from(node), owner: String::new() })
+        Command::Open(Open {
+            volume: "vm".into(),
+            node,
+            incarnation: u64::from(node),
+            owner: String::new(),
+            is_local: false,
+        })
     };
     state.apply(&open(1));
     state.apply(&end(true));

@@ -55,7 +55,9 @@ impl ClusterState {
         let members =
             BTreeMap::from_iter(items.iter().filter_map(|item| Some((volume_of(item)?.id, item.member))));
         for item in &mut *items {
-            let oldest = volume_of(item).and_then(|volume| self.volumes_of(volume.lineage).next());
+            let oldest = volume_of(item).and_then(|volume| {
+                self.volumes_of(volume.lineage).find(|oldest| oldest.is_leaving == volume.is_leaving)
+            });
             let origin = oldest.and_then(|oldest| members.get(&oldest.id)).copied();
             item.origin = origin.filter(|origin| *origin != item.member && self.keeps_whole()).unwrap_or(0);
         }

@@ -62,6 +62,7 @@ fn the_second_registration_keeps_attachments_and_reports_damage() {
         node: NODE.0,
         incarnation: NEXT.0,
         owner: String::new(),
+        is_local: false,
     }));
 
     register(&mut state, open(), vec![DamagedStore { store: StoreId(2), intact_groups: Vec::new() }]);

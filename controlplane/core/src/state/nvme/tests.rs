@@ -131,6 +131,7 @@ fn an_exclusive_volume_belongs_to_one_host_until_a_takeover() {
         node: 1,
         incarnation: state.registered(NodeId(1)).unwrap().0,
         owner: "x".into(),
+        is_local: false,
     };
     for refused in [export("b"), Command::Open(open)] {
         assert!(apply(&mut state, refused).unwrap().contains("exported to NVMe host a"));

@@ -49,9 +49,22 @@ impl Policies {
         self.recorded(name).cloned().or_else(built_in)
     }
 
-    /// Whether any policy has the locality `home`.
+    /// Whether any policy gives homes.
     pub fn has_home(&self) -> bool {
-        self.records.values().any(|policy| policy.locality == Locality::Home)
+        self.records.values().any(|policy| policy.locality != Locality::Any)
+    }
+
+    /// The locality of a new policy that names none.
+    pub fn first_locality(&self) -> Locality {
+        let default = self.recorded(DEFAULT).map(|policy| policy.locality);
+        default.filter(|locality| *locality == Locality::Auto).unwrap_or_default()
+    }
+
+    /// Gives the built-in policies of a new cluster the locality `auto`.
+    pub(in crate::state) fn give_auto_homes(&mut self, touched: &mut Touched) -> Result<(), StateError> {
+        self.all()
+            .into_iter()
+            .try_for_each(|policy| self.set(Policy { locality: Locality::Auto, ..policy }, touched))
     }
 
     /// Like `get`, without a copy. `None` also for an unchanged built-in policy, which has no schedule and no home.
@@ -70,7 +83,11 @@ impl Policies {
     /// Adds a policy, or replaces the one with its name.
     pub(super) fn set(&mut self, policy: Policy, touched: &mut Touched) -> Result<(), StateError> {
         let known = self.number_of(&policy.name);
-        if known.is_none() && self.records.len() >= POLICIES_MAX {
+        // The records that a new cluster begins with take no place of an operator's policy.
+        let is_given = |policy: &&Policy| is_built_in(&policy.name) && policy.locality == Locality::Auto;
+        if known.is_none()
+            && self.records.len() >= POLICIES_MAX + self.records.values().filter(is_given).count()
+        {
             return Err(StateError::TooManyPolicies);
         }
         let unused =

@@ -26,7 +26,7 @@ fn begin(state: &mut ClusterState, kind: TaskKind, snapshots: Vec<u32>) -> Task 
 }
 
 fn open(owner: &str) -> Command {
-    Command::Open(Open { volume: "vm".into(), node: 1, incarnation: 1, owner: owner.into() })
+    Command::Open(Open { volume: "vm".into(), node: 1, incarnation: 1, owner: owner.into(), is_local: false })
 }
 
 fn writes(task: &Task) -> Command {

@@ -173,6 +173,7 @@ fn commands_and_replies_survive_their_encoding() {
         Command::BeyondQuota(Box::new(proto::command::BeyondQuota {
             command: Some(Box::new(new_volume("w", 3).into())),
         })),
+        Command::LeaveFamily(proto::command::LeaveFamily { volume: 3, policy: "capacity".into() }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
         Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 1024 }),
         Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1, 2] }),

@@ -90,6 +90,8 @@ pub enum Intent {
     Share,
     MakeExclusive,
     Flatten,
+    /// Copies it, or the volume of this snapshot, to a lineage of its own.
+    LeaveFamily,
     RollBack,
     /// Begins an import or restore into it.
     Overwrite,
@@ -175,6 +177,7 @@ impl Intent {
             Self::Share             => [W, F, F, o, o, o, o, X, o, X, o, o, o, o, o, o, X, o, o, o, o, o, o],
             Self::MakeExclusive     => [W, F, F, X, X, o, o, X, o, X, X, o, o, X, o, o, X, o, o, o, o, o, o],
             Self::Flatten           => [o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, X, o, o, o, o, o, o],
+            Self::LeaveFamily       => [X, o, o, o, o, o, o, X, X, X, o, o, o, o, o, o, X, o, X, o, o, o, o],
             Self::RollBack          => [X, o, o, X, X, X, X, X, F, X, X, o, F, X, X, o, X, o, o, o, o, X, X],
             Self::Overwrite         => [X, o, o, X, X, X, X, X, X, o, X, X, X, X, X, X, X, o, o, o, o, o, X],
             Self::ReplaceImport     => [X, o, o, o, o, o, o, F, F, F, F, o, o, o, o, o, X, o, o, o, o, o, o],

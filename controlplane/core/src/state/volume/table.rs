@@ -5,7 +5,7 @@
 //! - Only a volume that moves has earlier values.
 
 use imbl::OrdMap;
-use xsan_formats::ids::VolumeId;
+use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::{ClusterMap, MoveStage};
 use xsan_formats::proto::{EarlierPolicy, FileOwner, LimitsChange, VolumeRecord};
 
@@ -40,6 +40,8 @@ pub(in crate::state) struct VolumePrivate {
     pub ends_clean: bool,
     /// No client has ever opened the volume, and it is no clone. So it has no data.
     pub is_unopened: bool,
+    /// The node on which a program has opened the volume last, unless a client from elsewhere came there later.
+    pub local_node: Option<NodeId>,
     /// No schedule deletes this snapshot before this time.
     pub spared_until_unix_ms: u64,
     /// How often an operator has accepted a loss of its data.
@@ -174,6 +176,7 @@ impl Properties {
             has_grown: own.has_grown,
             ends_clean: own.ends_clean,
             is_unopened: own.is_unopened,
+            local_node: own.local_node.map_or(0, |node| node.0),
             accepted_losses: own.accepted_losses,
             earlier: self.earlier(id).cloned(),
             ..VolumeRecord::default()
@@ -195,6 +198,7 @@ impl Properties {
             has_grown: record.has_grown,
             ends_clean: record.ends_clean,
             is_unopened: record.is_unopened,
+            local_node: (record.local_node != 0).then_some(NodeId(record.local_node)),
             accepted_losses: record.accepted_losses,
         };
         self.insert(id, own);

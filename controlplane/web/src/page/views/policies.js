@@ -61,7 +61,7 @@ function fields(policy) {
     choice('priority', 'Priority', 'normal', 'low', 'high'),
     choice('durability', 'Durability', 'on-flush', 'every-write'),
     choice('failure_domain', 'Failure domain', 'configured', 'node'),
-    choice('locality', 'Locality', 'any', 'home'),
+    choice('locality', 'Locality', ...(policy ? [] : ['default']), 'any', 'home', 'auto'),
     choice('erasure', 'Code of cold data', 'none', '2+1', '4+1', '2+2', '4+2'),
     choice('cold_media', 'Disks for cold data', 'any', 'hdd'),
     {

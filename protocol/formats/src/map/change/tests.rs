@@ -70,7 +70,10 @@ fn a_change_leads_from_any_map_to_any_later_one() {
     after.layers.insert((Lineage(2), Layer(8)), Some(Layer(0)));
     after.volumes.insert(VolumeId(4), Volume { id: VolumeId(4), ..after.volumes[&VolumeId(3)].clone() });
     let (to, since) = (Lineage(9), MapVersion(2));
-    after.moves.insert(Lineage(3), Move { to, pool: PoolId(1), stage: MoveStage::Copying, since, turns: 0 });
+    after.moves.insert(
+        Lineage(3),
+        Move { to, pool: PoolId(1), stage: MoveStage::Copying, since, turns: 0, marks: None },
+    );
     let change = transfer(after.changes_since(&before));
     let changed = change.changed.as_ref().expect("every change has a head");
     assert_eq!((changed.volumes.len(), changed.groups.len(), changed.nodes.len()), (2, 0, 0));
