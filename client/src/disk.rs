@@ -8,6 +8,7 @@
 mod connect;
 mod handshake;
 mod send;
+mod window;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -28,6 +29,8 @@ use xsan_rpc::Dialer;
 
 pub use connect::relay;
 use handshake::{Contexts, Opened, greet, negotiate};
+pub use window::Payload;
+use window::{Place, Window};
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
@@ -45,6 +48,8 @@ const BLOCK_STATUS: u16 = 7;
 /// A command of XSAN: block status for whole blocks, up to the end of the volume.
 const LIST_BLOCKS: u16 = 0x5801;
 const FLAG_FUA: u16 = 1;
+/// A flag of XSAN: the data is in the window, at the place in the lower half of the cookie.
+const FLAG_IN_WINDOW: u16 = 1 << 15;
 const EINVAL: u32 = 22;
 
 const CHUNK_DONE: u16 = 1;
@@ -165,6 +170,7 @@ struct Connection {
     /// The writer's buffer has requests, see `send::flush_batches`.
     unsent: Arc<Notify>,
     pending: Arc<Mutex<Pending>>,
+    window: Option<Arc<Window>>,
 }
 
 impl Connection {
@@ -189,7 +195,7 @@ impl fmt::Debug for Disk {
 
 #[derive(Debug, Default)]
 struct Pending {
-    next_cookie: u64,
+    last_number: u32,
     /// `None`: the connection has ended.
     requests: Option<HashMap<u64, Request>>,
 }
@@ -206,6 +212,8 @@ struct Request {
 #[derive(Debug, Default)]
 struct Answer {
     data: Vec<u8>,
+    /// Has the payload of the request or of its reply, in place of the socket.
+    place: Option<Place>,
     /// For each context, the length and the state of its extents.
     extents: HashMap<u32, Vec<(u32, u32)>>,
     errno: u32,
@@ -238,7 +246,7 @@ impl Disk {
     ) -> Boxed<'a, Result<Self, DiskError>> {
         Box::pin(async move {
             let (reader, writer) = connect::split(connect::connect(dialer, address).await?)?;
-            let disk = Self::start(reader, writer, name, since).await?;
+            let disk = Self::start((reader, writer, None), name, since).await?;
             Ok(Self { address: Some(address), ..disk })
         })
     }
@@ -291,18 +299,37 @@ impl Disk {
         name: &'a str,
         since: Option<&'a str>,
     ) -> Boxed<'a, Result<Self, DiskError>> {
+        Self::open_at_socket(socket, name, since, false)
+    }
+
+    /// Like [`Disk::open_here`]. Writes and [`Disk::read_payload`] then use up to 8 MiB of memory that the node shares.
+    pub async fn open_here_shared(socket: &Path, name: &str) -> Result<Self, DiskError> {
+        Self::open_at_socket(socket, name, None, true).await
+    }
+
+    fn open_at_socket<'a>(
+        socket: &'a Path,
+        name: &'a str,
+        since: Option<&'a str>,
+        shares_memory: bool,
+    ) -> Boxed<'a, Result<Self, DiskError>> {
         Box::pin(async move {
-            let stream = timeout(CONNECT_WAIT, UnixStream::connect(socket)).await;
-            let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-            let (mut reader, mut writer) = stream.into_split();
+            let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+            let mut stream =
+                timeout(CONNECT_WAIT, UnixStream::connect(socket)).await.map_err(timed_out)??;
+            let (mut reader, mut writer) = stream.split();
             greet(&mut reader, &mut writer).await?;
-            Self::start(Box::new(reader), Box::new(writer), name, since).await
+            let window = match shares_memory {
+                true => timeout(CONNECT_WAIT, Window::ask(&mut stream)).await.map_err(timed_out)??,
+                false => None,
+            };
+            let (reader, writer) = stream.into_split();
+            Self::start((Box::new(reader), Box::new(writer), window), name, since).await
         })
     }
 
     async fn start(
-        reader: Box<dyn AsyncRead + Send + Unpin>,
-        mut writer: Writer,
+        (reader, mut writer, window): (Box<dyn AsyncRead + Send + Unpin>, Writer, Option<Arc<Window>>),
         name: &str,
         since: Option<&str>,
     ) -> Result<Self, DiskError> {
@@ -310,19 +337,33 @@ impl Disk {
         let negotiated = timeout(OPEN_WAIT, negotiate(&mut reader, &mut writer, name, since)).await;
         let opened = negotiated.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let Opened { size_bytes, flags, contexts } = opened;
-        let pending = Arc::new(Mutex::new(Pending { next_cookie: 1, requests: Some(HashMap::new()) }));
+        let pending = Arc::new(Mutex::new(Pending { last_number: 0, requests: Some(HashMap::new()) }));
         let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
         let (writer, unsent) = (Arc::new(tokio::sync::Mutex::new(writer)), Arc::new(Notify::new()));
         let flushing = send::flush_batches(Arc::downgrade(&writer), Arc::clone(&unsent));
         tokio::spawn(exchange(reader, flushing, Arc::clone(&pending)));
-        let connection = Arc::new(Connection { writer, unsent, pending });
+        let connection = Arc::new(Connection { writer, unsent, pending, window });
         Ok(Self { connection, contexts, address: None, size_bytes, is_read_only: flags & READ_ONLY != 0 })
     }
 
     /// Reads at most [`DISK_REQUEST_MAX`] bytes. Offset and length are multiples of 512.
     pub async fn read(&self, offset: u64, length: u32) -> Result<Vec<u8>, DiskError> {
         let data = vec![0; length as usize];
-        Ok(self.request(header(READ, offset, length), &[], data).await?.data)
+        Ok(self.request(header(READ, offset, length), &[], Answer { data, ..Answer::default() }).await?.data)
+    }
+
+    /// Like [`Disk::read`], without a copy if the disk shares memory with its node.
+    pub async fn read_payload(&self, offset: u64, length: u32) -> Result<Payload, DiskError> {
+        let Some(place) = self.place(length as usize) else {
+            return Ok(self.read(offset, length).await?.into());
+        };
+        let answer = Answer { place: Some(place), ..Answer::default() };
+        let answer = self.request(header(READ, offset, length), &[], answer).await?;
+        Ok(Payload(answer.place.ok_or(answer.data)))
+    }
+
+    fn place(&self, length: usize) -> Option<Place> {
+        self.connection.window.as_ref()?.place(length)
     }
 
     /// Writes at most [`DISK_REQUEST_MAX`] bytes. Offset and length are multiples of 512.
@@ -338,28 +379,30 @@ impl Disk {
     async fn write_with(&self, flags: u16, offset: u64, data: &[u8]) -> Result<(), DiskError> {
         assert!(data.len() <= DISK_REQUEST_MAX, "a write of {} bytes", data.len());
         let header = Header { flags, ..header(WRITE, offset, data.len() as u32) };
-        self.request(header, data, Vec::new()).await.map(drop)
+        let place = self.place(data.len()).map(|place| place.with(data));
+        let payload = if place.is_some() { &[] } else { data };
+        self.request(header, payload, Answer { place, ..Answer::default() }).await.map(drop)
     }
 
     /// Makes a range read as zeroes, and frees its space.
     pub async fn zero(&self, offset: u64, length: u32) -> Result<(), DiskError> {
-        self.request(header(WRITE_ZEROES, offset, length), &[], Vec::new()).await.map(drop)
+        self.request(header(WRITE_ZEROES, offset, length), &[], Answer::default()).await.map(drop)
     }
 
     /// Like [`Disk::zero`], but the change is on stable media before the answer (FUA).
     pub async fn zero_stable(&self, offset: u64, length: u32) -> Result<(), DiskError> {
         let header = Header { flags: FLAG_FUA, ..header(WRITE_ZEROES, offset, length) };
-        self.request(header, &[], Vec::new()).await.map(drop)
+        self.request(header, &[], Answer::default()).await.map(drop)
     }
 
     /// Puts all writes that were answered before on stable media.
     pub async fn flush(&self) -> Result<(), DiskError> {
-        self.request(header(FLUSH, 0, 0), &[], Vec::new()).await.map(drop)
+        self.request(header(FLUSH, 0, 0), &[], Answer::default()).await.map(drop)
     }
 
     /// Returns extents from `offset` on. They may end before `length`.
     pub async fn extents(&self, offset: u64, length: u32) -> Result<Vec<Extent>, DiskError> {
-        let mut answer = self.request(header(BLOCK_STATUS, offset, length), &[], Vec::new()).await?;
+        let mut answer = self.request(header(BLOCK_STATUS, offset, length), &[], Answer::default()).await?;
         let mut states = |context: Option<u32>| {
             let states = context.and_then(|context| answer.extents.remove(&context));
             states.unwrap_or_default().into_iter()
@@ -397,7 +440,8 @@ impl Disk {
     /// The effort depends on the changes, or without a snapshot on the data, and not on the size of the disk.
     /// An extent with `is_changed` and `is_data` may be neither: [`Disk::extents`] has the details.
     pub async fn outline(&self, offset: u64) -> Result<Vec<Extent>, DiskError> {
-        let runs = match self.request(header(LIST_BLOCKS, offset, SECTOR_SIZE), &[], Vec::new()).await {
+        let runs = match self.request(header(LIST_BLOCKS, offset, SECTOR_SIZE), &[], Answer::default()).await
+        {
             // A node of release 0.2.0 does not know the command.
             Err(DiskError::Request(EINVAL)) => vec![(u32::MAX, STATE_CHANGED)],
             answer => answer?.extents.remove(&0).unwrap_or_default(),
@@ -414,17 +458,20 @@ impl Disk {
         if extents.is_empty() { Err(DiskError::Protocol("a list of blocks is empty")) } else { Ok(extents) }
     }
 
-    async fn request(&self, header: Header, payload: &[u8], data: Vec<u8>) -> Result<Answer, DiskError> {
+    /// `room` is the answer before the reply.
+    async fn request(&self, mut header: Header, payload: &[u8], room: Answer) -> Result<Answer, DiskError> {
+        let place = room.place.as_ref().map(Place::offset);
+        header.flags |= place.map_or(0, |_| FLAG_IN_WINDOW);
         let exchange = async {
             let writer = Arc::clone(&self.connection.writer).lock_owned().await;
             let (done, answer) = oneshot::channel();
             let (cookie, is_alone) = {
                 let mut pending = lock(&self.connection.pending);
-                let cookie = pending.next_cookie;
-                pending.next_cookie += 1;
-                let answer = Answer { data, ..Answer::default() };
+                // A request ends within `REQUEST_WAIT`, long before its number returns.
+                pending.last_number = pending.last_number.wrapping_add(1);
+                let cookie = u64::from(pending.last_number) << 32 | place.unwrap_or(0) as u64;
                 let requests = pending.requests.as_mut().ok_or_else(broken)?;
-                requests.insert(cookie, Request { cookie, offset: header.offset, answer, done });
+                requests.insert(cookie, Request { cookie, offset: header.offset, answer: room, done });
                 (cookie, requests.len() == 1)
             };
             send::whole(writer, &header.encode(cookie), payload, is_alone).await?;

@@ -15,6 +15,7 @@ const HELLO_FLAGS: u32 = 0b11;
 const OPTION_GO: u32 = 7;
 const OPTION_STRUCTURED_REPLY: u32 = 8;
 const OPTION_SET_META_CONTEXT: u32 = 10;
+pub const OPTION_WINDOW: u32 = 0x5801;
 const REPLY_ACK: u32 = 1;
 const REPLY_INFO: u32 = 3;
 const REPLY_META_CONTEXT: u32 = 4;
@@ -98,6 +99,11 @@ pub async fn negotiate(
     Ok(Opened { size_bytes, flags, contexts })
 }
 
+pub fn option_request(option: u32, payload: &[u8]) -> Vec<u8> {
+    let length = payload.len() as u32;
+    [&OPTION_MAGIC.to_be_bytes()[..], &option.to_be_bytes(), &length.to_be_bytes(), payload].concat()
+}
+
 /// Sends an option, and passes on all replies to it until the last one.
 pub async fn ask(
     reader: &mut (impl AsyncRead + Unpin),
@@ -106,11 +112,7 @@ pub async fn ask(
     payload: &[u8],
     mut on_reply: impl FnMut(u32, &[u8]),
 ) -> Result<(), DiskError> {
-    let mut bytes = OPTION_MAGIC.to_be_bytes().to_vec();
-    bytes.extend_from_slice(&option.to_be_bytes());
-    bytes.extend_from_slice(&(payload.len() as u32).to_be_bytes());
-    bytes.extend_from_slice(payload);
-    writer.write_all(&bytes).await?;
+    writer.write_all(&option_request(option, payload)).await?;
     writer.flush().await?;
     loop {
         if reader.read_u64().await? != OPTION_REPLY_MAGIC || reader.read_u32().await? != option {

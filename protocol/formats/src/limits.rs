@@ -160,3 +160,6 @@ pub const SNAPSHOT_RULES_MAX: usize = 4;
 pub const SNAPSHOT_EVERY_MS: std::ops::RangeInclusive<u64> = 5000..=366 * 86_400_000;
 /// Snapshots that one rule keeps.
 pub const SNAPSHOT_KEEP: std::ops::RangeInclusive<u64> = 1..=1000;
+
+/// The memory that a client on the Unix socket can share with its gateway. Only pages that were used take memory.
+pub const WINDOW_BYTES: usize = 8 << 20;

@@ -8,6 +8,7 @@
 //! - No option makes the server allocate more than `OPTION_BYTES_MAX`.
 
 use std::future::Future;
+use std::os::fd::RawFd;
 use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent, AsyncWriteRentExt};
@@ -19,6 +20,7 @@ use xsan_formats::units::{PAGE_SIZE, SECTOR_SIZE};
 use super::Closed;
 use super::access::Access;
 use super::rules::{Agreed, REQUEST_BYTES_MAX};
+use super::window::Window;
 use super::wire::{self, ContextQuery, ExportQuery, OptionHeader, hello, option, reply};
 use crate::gateway::Attachment;
 use crate::net::receive::Receiver;
@@ -35,21 +37,24 @@ pub(super) struct Negotiated<V: Volumes> {
     pub attachment: Attachment<V>,
     pub agreed: Agreed,
     pub kind: PeerKind,
+    pub window: Option<Window>,
 }
 
 /// The step that follows an option.
 enum Next<V: Volumes> {
     Option,
     StartTls,
+    OfferWindow,
     Transmission(Attachment<V>, PeerKind),
     /// The client ended the handshake with `ABORT`.
     End,
 }
 
 /// Negotiates with a new client until it has chosen an export. Returns `None` if it chose none.
+///
+/// `local` is the socket, if that is a Unix socket.
 pub(super) async fn negotiate<S: Socket, V: Volumes>(
-    receiver: &mut Receiver<Reader<S>>,
-    writer: &mut Writer<S>,
+    (receiver, writer, local): (&mut Receiver<Reader<S>>, &mut Writer<S>, Option<RawFd>),
     volumes: &V,
     (opener, access): (&Opener, Access<'_>),
     timeout: Duration,
@@ -61,6 +66,7 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
     send(writer, wire::greeting(), timeout).await?;
     let Some(flags) = in_time(timeout, receiver.array::<4>()).await? else { return Ok(None) };
     let mut handshake = Handshake::new(volumes, opener, access, u32::from_be_bytes(flags))?;
+    let mut window = None;
     for _ in 0..OPTIONS_MAX {
         let Some((option, payload)) = in_time(timeout, next_option(receiver)).await? else {
             return Ok(None);
@@ -71,6 +77,17 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
         match next {
             Next::Option => {}
             Next::End => return Ok(None),
+            Next::OfferWindow => {
+                let mut out = Vec::new();
+                wire::option_reply(&mut out, option, reply::ACK, &[]);
+                if let Some(socket) = local.filter(|_| window.is_none()) {
+                    window = Some(Window::offer(socket, &out)?);
+                } else {
+                    out.clear();
+                    refuse(&mut out, option, reply::ERR_UNSUP, "only once, and on the Unix socket");
+                    send(writer, out, timeout).await?;
+                }
+            }
             Next::StartTls if receiver.holds(1) => return Err(Closed::BytesBeforeTls),
             Next::StartTls => {
                 (handshake.structured, handshake.selected) = (false, None);
@@ -78,8 +95,8 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
             }
             Next::Transmission(attachment, kind) => {
                 handshake.access.bind_to(receiver.stream(), &attachment.export.name);
-                let agreed = handshake.agreed_for(&attachment.export);
-                return Ok(Some(Negotiated { attachment, agreed, kind }));
+                let agreed = Agreed { window: window.is_some(), ..handshake.agreed_for(&attachment.export) };
+                return Ok(Some(Negotiated { attachment, agreed, kind, window }));
             }
         }
     }
@@ -150,6 +167,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             allocation: selected.is_some_and(|selected| selected.allocation),
             since: selected.and_then(|selected| selected.since),
             read_only: export.is_read_only,
+            window: false,
         }
     }
 
@@ -182,6 +200,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
                 return Ok(Next::StartTls);
             }
             option::GO => return Ok(self.on_go(payload, out).await),
+            option::WINDOW => return Ok(Next::OfferWindow),
             option::INFO => self.on_info(payload, out),
             option::LIST if payload.is_empty() => {
                 for export in

@@ -24,6 +24,7 @@ mod handshake;
 mod request;
 pub mod rules;
 mod session;
+mod window;
 pub mod wire;
 
 use std::cell::RefCell;
@@ -274,9 +275,14 @@ impl<V: Volumes> Gateway<V> {
         let (socket, guard) = (stream.as_raw_fd(), &self.options.guard);
         let (reader, mut writer) = stream::split(stream, address.map(|address| (&guard.trust, address)));
         let (mut receiver, access) = (Receiver::new(reader), Access::new(guard, address));
-        let timeout = self.options.handshake_timeout;
-        match handshake::negotiate(&mut receiver, &mut writer, &self.volumes, (opener, access), timeout)
-            .await?
+        let (timeout, local) = (self.options.handshake_timeout, address.is_none().then_some(socket));
+        match handshake::negotiate(
+            (&mut receiver, &mut writer, local),
+            &self.volumes,
+            (opener, access),
+            timeout,
+        )
+        .await?
         {
             Some(negotiated) => {
                 let peer = Peer { address, pid: opener.pid, kind: negotiated.kind };

@@ -195,6 +195,26 @@ impl<V: Volumes> Context<V> {
         });
     }
 
+    /// Reads one piece to its place in the window. The last piece sends the reply.
+    pub async fn read_to_window(
+        self: Rc<Self>,
+        request: Request,
+        (piece, at): (Piece, usize),
+        mut permit: Permit,
+        progress: Progress,
+    ) {
+        let window = self.window.as_ref().expect("the client has asked for it");
+        let error = self.read(piece, &permit).await.map(|segments| window.put(at, &segments)).err();
+        permit.release_slots();
+        match progress.finish_piece(error) {
+            Some(Some(error)) => self.refuse(&request, error, permit),
+            Some(None) => {
+                self.outbox.push([permit], |out| out.push_head(&wire::simple_reply(request.cookie, None)))
+            }
+            None => {}
+        }
+    }
+
     /// Reads one piece of a reply that is one run of data. The last piece sends the reply.
     pub async fn read_part(
         self: Rc<Self>,

@@ -4,6 +4,7 @@
 
 use xsan_formats::error::Code;
 use xsan_formats::ids::VolumeHandle;
+use xsan_formats::limits::WINDOW_BYTES;
 use xsan_formats::units::SECTOR_SIZE;
 
 use super::wire::{Errno, Request, command, flag};
@@ -39,6 +40,13 @@ pub struct Agreed {
     /// Block status shows which parts have changed since the snapshot with this handle.
     pub since: Option<VolumeHandle>,
     pub read_only: bool,
+    /// The client shares a `window` with its session.
+    pub window: bool,
+}
+
+/// The place of a request's data in the window, if it is not on the socket.
+pub(super) fn place_in_window(request: &Request, agreed: Agreed) -> Option<usize> {
+    (agreed.window && request.flags & flag::IN_WINDOW != 0).then_some(request.cookie as u32 as usize)
 }
 
 /// Returns the command of a request if it is valid for a volume of `size_bytes`.
@@ -48,6 +56,12 @@ pub fn check(request: &Request, agreed: Agreed, size_bytes: u64) -> Result<Comma
     // The protocol allows FUA on every command, and some known clients set it on reads.
     let allowed = flag::FUA
         | match request.command {
+            command::READ | command::WRITE
+                if place_in_window(request, agreed)
+                    .is_some_and(|at| at + request.length as usize <= WINDOW_BYTES) =>
+            {
+                flag::IN_WINDOW
+            }
             command::READ if agreed.structured => flag::DF,
             command::WRITE_ZEROES => flag::NO_HOLE | flag::FAST_ZERO,
             command::BLOCK_STATUS => flag::REQ_ONE,
@@ -114,7 +128,7 @@ mod tests {
     use super::*;
 
     const SIZE: u64 = 1 << 30;
-    const FULL: Agreed = Agreed { structured: true, allocation: true, since: None, read_only: false };
+    const FULL: Agreed = Agreed { structured: true, allocation: true, since: None, read_only: false, window: false };
 
     fn request(command: u16, flags: u16, offset: u64, length: u32) -> Request {
         Request { flags, command, cookie: 1, offset, length }

@@ -32,6 +32,7 @@ use xsan_formats::units::PAGE_SIZE;
 use super::handshake::Negotiated;
 use super::request::{Assembly, BLOCK_STATUS_HELD_BYTES, Progress, placed_bytes, slots};
 use super::rules::{self, ASSEMBLED_BYTES_MAX, Agreed, Command, SKIPPED_BYTES_MAX};
+use super::window::Window;
 use super::wire::{self, Errno, Request, command};
 use super::{Closed, Gateway};
 use crate::disk::os;
@@ -60,6 +61,7 @@ pub(super) struct Context<V: Volumes> {
     /// Why the session was ended from outside. `None` also stands for a client that stalled.
     ended: Cell<Option<End>>,
     pub(super) agreed: Agreed,
+    pub(super) window: Option<Window>,
     pub(super) budget: Rc<Budget>,
     pub(super) outbox: Rc<Outbox>,
     /// The client has not yet sent the rest of a payload, and a buffer is held for it.
@@ -167,6 +169,7 @@ where
         socket: Cell::new(Some(socket)),
         ended: Cell::new(None),
         agreed: negotiated.agreed,
+        window: negotiated.window,
         budget: Budget::new(
             options.bytes_in_flight_max,
             options.operations_in_flight_max,
@@ -303,7 +306,9 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         }
         match checked.map(|(command, _)| command) {
             Err(error) => {
-                if request.command == command::WRITE {
+                if request.command == command::WRITE
+                    && rules::place_in_window(&request, context.agreed).is_none()
+                {
                     if request.length > SKIPPED_BYTES_MAX {
                         return Err(Closed::WriteTooLong(request.length));
                     }
@@ -371,13 +376,19 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
     async fn on_write(&mut self, request: &Request, fua: bool) -> Result<(), Closed> {
         let pieces = pieces::pieces(request.offset, request.length);
         let progress = Progress::new(pieces.clone().count());
+        let place = rules::place_in_window(request, self.context.agreed);
         for Piece { offset, length } in pieces {
             let begin = (offset % PAGE_SIZE as u64) as usize;
             let permit = self.context.budget.admit(Slots::new(1, begin + length)).await;
-            let buffer = permit.buffer(begin + length).await;
-            self.context.payload_awaited.set(true);
-            let buffer = self.receiver.payload(buffer, begin).await?;
-            self.context.payload_awaited.set(false);
+            let mut buffer = permit.buffer(begin + length).await;
+            if let Some((window, at)) = self.context.window.as_ref().zip(place) {
+                window.take(at + (offset - request.offset) as usize, &mut buffer[begin..]);
+                self.context.counters.copied_bytes.fetch_add(length as u64, Ordering::Relaxed);
+            } else {
+                self.context.payload_awaited.set(true);
+                buffer = self.receiver.payload(buffer, begin).await?;
+                self.context.payload_awaited.set(false);
+            }
             self.context.payloads.set(self.context.payloads.get() + 1);
             let operation = BlockOperation::Write { data: buffer.freeze_from(begin), fua };
             start(|| {
@@ -399,6 +410,16 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
     async fn on_read(&mut self, request: &Request, dont_fragment: bool) -> Result<(), Closed> {
         let context = &self.context;
         context.counters.read_bytes.fetch_add(u64::from(request.length), Ordering::Relaxed);
+        if let Some(at) = rules::place_in_window(request, context.agreed) {
+            let pieces = pieces::pieces(request.offset, request.length);
+            let progress = Progress::new(pieces.clone().count());
+            for piece in pieces {
+                let permit = context.budget.admit(slots(piece)).await;
+                let at = at + (piece.offset - request.offset) as usize;
+                start(|| Rc::clone(context).read_to_window(*request, (piece, at), permit, progress.clone()));
+            }
+            return Ok(());
+        }
         let chunks = context.agreed.structured && !dont_fragment;
         if !chunks && request.length > ASSEMBLED_BYTES_MAX {
             return context.stream_read(request).await;

@@ -53,6 +53,8 @@ pub mod option {
     pub const STRUCTURED_REPLY: u32 = 8;
     pub const LIST_META_CONTEXT: u32 = 9;
     pub const SET_META_CONTEXT: u32 = 10;
+    /// An option of XSAN: the `ACK` brings the file of a `super::super::window`.
+    pub const WINDOW: u32 = 0x5801;
 }
 
 /// Kinds of option replies. Errors have bit 31 set.
@@ -96,6 +98,8 @@ pub mod flag {
     pub const DF: u16 = 1 << 2;
     pub const REQ_ONE: u16 = 1 << 3;
     pub const FAST_ZERO: u16 = 1 << 4;
+    /// A flag of XSAN: the data is in the window.
+    pub const IN_WINDOW: u16 = 1 << 15;
 }
 
 /// Command numbers.

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, RwLock};
-use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError};
+use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Payload};
 use xsan_common::net::reconnect::Reconnecting;
 use xsan_protocol::proto::{FileLock, FileResize, FileUse};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
@@ -174,7 +174,7 @@ impl File {
             // The file may have a new name, and another volume the old one.
             names.of_open_file(*ino).await.map_err(OpenError::Final)?;
             let name = names.name_of(*ino).map_err(OpenError::Final)?;
-            let opened = Disk::open_here(socket, &name).await.map_err(OpenError::Gateway)?;
+            let opened = Disk::open_here_shared(socket, &name).await.map_err(OpenError::Gateway)?;
             locks.confirm().await.map_err(OpenError::Final)?;
             Ok(opened)
         };
@@ -338,19 +338,18 @@ impl File {
         Ok(())
     }
 
-    pub async fn read(&self, offset: u64, length: u32) -> Result<Vec<u8>, Errno> {
+    pub async fn read(&self, offset: u64, length: u32) -> Result<Payload, Errno> {
         let _request = self.volume.requests.read().await;
         let end = offset + u64::from(length);
         let end = end.min(self.size_for(end).await?);
         if offset >= end {
-            return Ok(Vec::new());
+            return Ok(Vec::new().into());
         }
         let from = offset - offset % SECTOR;
         let whole = (whole_sectors(end) - from) as u32;
-        let mut data = self.repeat(|disk| async move { disk.read(from, whole).await }).await?;
-        data.truncate((end - from) as usize);
-        data.drain(..(offset - from) as usize);
-        Ok(data)
+        let data = self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await?;
+        let wanted = &data[(offset - from) as usize..(end - from) as usize];
+        Ok(if wanted.len() == data.len() { data } else { wanted.to_vec().into() })
     }
 
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {

@@ -123,7 +123,7 @@ impl Loops {
         }
     }
 
-    async fn read(&self, header: Header, read: Transfer) -> Result<Vec<u8>, Errno> {
+    async fn read(&self, header: Header, read: Transfer) -> Result<xsan_client::Payload, Errno> {
         // QEMU probes the alignment for O_DIRECT with this read (`raw_probe_alignment`). If it succeeds,
         // QEMU assumes 4096 bytes and refuses files of other sizes. Its next probe has 512 bytes.
         if read.flags & libc::O_DIRECT != 0 && (read.offset, read.length) == (0, 1) {
