@@ -37,7 +37,7 @@ const CONTROLPLANE_LEVELS: &[&[&str]] = &[
 ];
 
 /// Modules that every level may import. They hold data that the levels pass to each other.
-const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "group_map", "hash", "stats"];
+const DATAPLANE_SHARED: &[&str] = &["disk::buffers", "config", "group_map", "hash", "pooled", "stats"];
 
 /// The deterministic core. It must not use a clock, a file, a socket, a random number or a thread.
 const CORE: &[&str] = &[

@@ -450,12 +450,12 @@ async fn write_frames(
         counters.sends.update(|sends| sends + 1);
         counters.frames_sent.set(counters.frames_sent.get() + frames.len() as u64);
         batch.fill(|gather| {
-            for frame in frames.drain(..) {
+            for mut frame in frames.drain(..) {
                 head.clear();
                 frame.encode_head(&mut head);
                 gather.push_head(&head);
                 bytes += head.len();
-                if let Some(data) = frame.data {
+                if let Some(data) = frame.data.take() {
                     (bytes, held_bytes) = (bytes + data.len(), held_bytes + data.held_bytes());
                     has_large |= data.len() >= zero_copy::PAYLOAD_BYTES_MIN;
                     gather.push_data(data);

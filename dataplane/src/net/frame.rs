@@ -14,12 +14,16 @@ use xsan_formats::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo
 
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;
+use crate::pooled::{Pooled, poolable};
 
 /// Size of the largest meta part. A Hello has none, because its payload is data.
 pub const META_MAX: usize = AppendMeta::SIZE;
 
+pub type Frame = Pooled<FrameParts>;
+poolable!(FrameParts);
+
 #[derive(Clone, Debug)]
-pub struct Frame {
+pub struct FrameParts {
     /// [`Frame::encode_head`] sets `payload_length` and `payload_crc`.
     pub header: Header,
     pub meta: Meta,
@@ -89,7 +93,19 @@ pub const fn carries_pages(opcode: Opcode, flag_bits: u16) -> bool {
 
 impl Frame {
     pub fn new(header: Header) -> Self {
-        Self { header, meta: Meta::None, checksums: None, data: None }
+        FrameParts { header, meta: Meta::None, checksums: None, data: None }.into()
+    }
+
+    #[must_use]
+    pub fn with_meta(mut self, meta: Meta) -> Self {
+        self.meta = meta;
+        self
+    }
+
+    #[must_use]
+    pub fn with_data(mut self, checksums: Option<Checksums>, data: Option<Buffer>) -> Self {
+        (self.checksums, self.data) = (checksums, data);
+        self
     }
 
     /// A frame without its data, because no buffer was free for them.
@@ -236,7 +252,7 @@ impl Frame {
             }
             checksums = Some(table);
         }
-        Ok(Self { header, meta, checksums, data })
+        Ok(FrameParts { header, meta, checksums, data }.into())
     }
 }
 

@@ -12,6 +12,7 @@ use xsan_formats::units::PageRange;
 
 use crate::disk::buffers::{Buffer, BufferMut};
 use crate::net::frame::Frame;
+use crate::pooled::{Pooled, poolable};
 use crate::store::{PageData, Record};
 
 /// An action that the shard carries out for replication, in the order given.
@@ -29,7 +30,7 @@ pub enum Action {
     /// Some of this content may still arrive.
     CancelSends { to: NodeId, group: GroupId },
     /// Calls `Store::append`. `Replication::on_append_refused` receives an error.
-    Append { store: StoreId, record: Record },
+    Append { store: StoreId, record: Pooled<Record> },
     /// Calls `Store::withdraw`. `Replication::on_withdrawn` receives the newest entry that remains.
     Withdraw { store: StoreId, group: GroupId },
     /// Calls `Store::apply`: entries up to `through` are acknowledged.
@@ -236,6 +237,9 @@ impl GroupOperation {
         None
     }
 }
+
+poolable!(Record);
+poolable!(Request);
 
 /// How the primary has served a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -40,7 +40,7 @@ pub trait Stores {
 #[derive(Debug)]
 pub(super) enum Token {
     Read(ReadJob),
-    Repair(RepairJob),
+    Repair(Box<RepairJob>),
     Flush(StoreId),
     /// A unit that was pushed to this learner. The answer needs the header of the Push.
     Pushed {
@@ -325,7 +325,8 @@ impl Shared {
     /// The reads that wait for a store or for another replica.
     pub fn read_jobs(&mut self) -> impl Iterator<Item = &mut ReadJob> {
         self.tokens.values_mut().filter_map(|token| match token {
-            Token::Read(job) | Token::Repair(RepairJob { read: job, .. }) => Some(job),
+            Token::Read(job) => Some(job),
+            Token::Repair(repair) => Some(&mut repair.read),
             _ => None,
         })
     }
@@ -342,7 +343,7 @@ impl Shared {
         let mut taken: Vec<(u64, Token)> = self.tokens.extract_if(matching).collect();
         taken.sort_unstable_by_key(|(number, _)| *number);
         let repair = |(_, token)| match token {
-            Token::Repair(repair) => Some(repair),
+            Token::Repair(repair) => Some(*repair),
             _ => None,
         };
         taken.into_iter().filter_map(repair).collect()
@@ -356,9 +357,8 @@ impl Shared {
     /// Number of repairs in progress for damage that destage found.
     pub fn repairs(&self) -> usize {
         let is_repair = |token: &&Token| match token {
-            Token::Read(job) | Token::Repair(RepairJob { read: job, .. }) => {
-                matches!(job.purpose, ReadPurpose::Repair { .. })
-            }
+            Token::Read(job) => matches!(job.purpose, ReadPurpose::Repair { .. }),
+            Token::Repair(repair) => matches!(repair.read.purpose, ReadPurpose::Repair { .. }),
             _ => false,
         };
         self.tokens.values().filter(is_repair).count()

@@ -245,6 +245,7 @@ impl Driver {
     ) {
         match action {
             Action::Append { store, record } => {
+                let record = record.into_inner();
                 let group = record.group();
                 let is_same_group =
                     |(of, earlier): &&(StoreId, Refused)| *of == store && earlier.record.group() == group;

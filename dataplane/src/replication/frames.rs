@@ -216,7 +216,7 @@ pub(super) fn push_stub(
         previous_first,
         previous_last,
     };
-    Frame { meta: Meta::Append(meta), ..about(Opcode::PushStub, group, epoch, key, PageRange::of_unit(unit)) }
+    about(Opcode::PushStub, group, epoch, key, PageRange::of_unit(unit)).with_meta(Meta::Append(meta))
 }
 
 /// The meta part of a Push or PushStub, and the checksum of the stub. `None`: the frame is malformed.

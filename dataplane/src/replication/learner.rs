@@ -210,7 +210,7 @@ impl Follower {
             lost: meta.lost,
             stub_checksum,
         };
-        context.out.push(Action::Append { store, record });
+        context.out.push(Action::Append { store, record: record.into() });
     }
 
     /// Checks whether the store has room for a pushed unit, and has packed enough of the earlier ones.

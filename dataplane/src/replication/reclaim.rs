@@ -155,7 +155,7 @@ impl Leftover {
                 lost: 0,
                 stub_checksum: 0,
             };
-            context.out.push(Action::Append { store: replica.store, record });
+            context.out.push(Action::Append { store: replica.store, record: record.into() });
         }
         blocks.is_empty()
     }

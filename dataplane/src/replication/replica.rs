@@ -129,7 +129,9 @@ impl Replica {
             self.refused.get_or_insert(entry.version.seq);
         }
         if self.refused.is_none() {
-            context.out.push(Action::Append { store: self.store, record: Record::Entry(entry.clone()) });
+            context
+                .out
+                .push(Action::Append { store: self.store, record: Record::Entry(entry.clone()).into() });
         }
         if sync {
             self.must_sync.push_back(entry.version.seq);
@@ -421,9 +423,10 @@ impl Replica {
         self.acked = last.seq;
         self.applied = last.seq;
         self.applied_before = last.seq;
-        context
-            .out
-            .push(Action::Append { store: self.store, record: Record::Reset { group: self.group, last } });
+        context.out.push(Action::Append {
+            store: self.store,
+            record: Record::Reset { group: self.group, last }.into(),
+        });
     }
 
     /// Frees the memory of this replica, because its store has failed.
@@ -473,11 +476,13 @@ impl Replica {
         if let ResetState::Refused(last) = self.reset {
             self.reset = ResetState::Offered(last);
             let record = Record::Reset { group: self.group, last };
-            context.out.push(Action::Append { store: self.store, record });
+            context.out.push(Action::Append { store: self.store, record: record.into() });
         }
         if let Some(from) = self.refused.take() {
             for entry in self.entries_from(from) {
-                context.out.push(Action::Append { store: self.store, record: Record::Entry(entry.clone()) });
+                context
+                    .out
+                    .push(Action::Append { store: self.store, record: Record::Entry(entry.clone()).into() });
             }
         }
     }

@@ -26,7 +26,7 @@ impl Shard {
 
     pub(super) fn send_keeper_frame(&mut self, to: Origin, frame: Frame) {
         match to {
-            Origin::Shard(shard) => self.send_message(shard, Message::Keeper(Box::new(frame))),
+            Origin::Shard(shard) => self.send_message(shard, Message::Keeper(frame)),
             Origin::Connection(connection) => _ = self.peers.send_on(connection, frame),
         }
     }

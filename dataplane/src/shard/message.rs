@@ -30,7 +30,7 @@ pub enum Message {
         served: Served,
     },
     /// A request to a keeper that the receiver owns, or its reply.
-    Keeper(Box<Frame>),
+    Keeper(Frame),
     /// Flush every group of the pool of which the receiver is primary.
     Flush {
         number: u64,

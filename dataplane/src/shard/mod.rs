@@ -42,6 +42,7 @@ use crate::io::DiskAction;
 use crate::net::connection::Outbox;
 use crate::net::frame::Frame;
 use crate::net::notify::Notify;
+use crate::pooled::Pooled;
 use crate::replication::{
     Action, Change, Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, Served,
     StoreTable,
@@ -110,7 +111,7 @@ pub enum Event {
     /// Another period has passed, in which connections may have been idle.
     CloseIdle,
     /// A request by a gateway of this shard to a group of this shard.
-    Request(Request),
+    Request(Pooled<Request>),
     /// A request by a gateway of this shard to another node's group.
     /// The reply completes pending request `number`.
     Send {

@@ -52,7 +52,7 @@ impl Transport for ShardTransport {
         } else if to.shard != self.identity.shard {
             Event::SendMessage(to.shard, Message::Request(Box::new(request)))
         } else {
-            Event::Request(request)
+            Event::Request(request.into())
         });
     }
 

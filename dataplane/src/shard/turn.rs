@@ -51,7 +51,7 @@ impl Shard {
                 self.on_dialled(connection, peer, outbox, &wanted);
             }
             Event::Closed(connection) => self.on_closed(connection),
-            Event::Request(request) => self.on_request(request),
+            Event::Request(request) => self.on_request(request.into_inner()),
             Event::Send { number, peer, frame } => {
                 if !self.send_to(peer, frame) {
                     self.pending.complete(number, Err(Code::GroupInactive));
@@ -104,7 +104,7 @@ impl Shard {
         let mut demands = Vec::new();
         self.sharing.on_tick(&self.map, os::boottime_ns(), |node, demand| demands.push((node, demand)));
         for (node, demand) in demands {
-            let frame = Frame { meta: Meta::Demand(demand), ..Frame::new(Header::new(Opcode::Demand)) };
+            let frame = Frame::new(Header::new(Opcode::Demand)).with_meta(Meta::Demand(demand));
             self.send_to((node, ShardIndex(0)), frame);
         }
     }
@@ -515,7 +515,7 @@ impl Shard {
             }
             Message::Flush { number, pool } => self.start_flush(FlushOrigin::Shard(from), number, pool),
             Message::Flushed { number, groups } => self.pending.complete(number, Ok(Answer::Flushed(groups))),
-            Message::Keeper(frame) => self.on_keeper_frame(Origin::Shard(from), *frame),
+            Message::Keeper(frame) => self.on_keeper_frame(Origin::Shard(from), frame),
             Message::Map(map) => self.on_map(map),
             Message::Thaw(since) => {
                 self.replicate(|replication, stores, now, out| replication.on_thaw(since, stores, now, out));

@@ -79,6 +79,7 @@ use super::operations::DeviceOperation;
 use crate::disk::buffers::Buffer;
 use crate::hash::DeterministicMap;
 use crate::io::DeviceRole;
+use crate::pooled::Pooled;
 use choose::Home;
 use copy::{Copying, Run};
 use pace::Pace;
@@ -135,7 +136,7 @@ pub struct Destage {
     /// The blocks with a new whole record, by the number of their sheet, until that is read.
     sheets: BTreeMap<u32, Vec<usize>>,
     runs: VecDeque<Run>,
-    copying: DeterministicMap<u64, Copying>,
+    copying: DeterministicMap<u64, Pooled<Copying>>,
     unpacks: VecDeque<Unpack>,
     /// Device operations for unpacking that are in flight.
     unpacking: usize,

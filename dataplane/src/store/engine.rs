@@ -307,7 +307,7 @@ impl Store {
     }
 
     pub fn take_events(&mut self, out: &mut Vec<StoreEvent>) {
-        out.append(&mut self.events);
+        if out.is_empty() { std::mem::swap(out, &mut self.events) } else { out.append(&mut self.events) }
     }
 
     fn issue_flush(&mut self) {

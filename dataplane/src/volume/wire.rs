@@ -77,7 +77,7 @@ pub fn request_frame(request: &Request) -> Frame {
         }
         GroupOperation::Flush => unreachable!("a flush goes to a shard, not to one group: flush_frame"),
     }
-    Frame { meta, checksums, data, ..Frame::new(header) }
+    Frame::new(header).with_meta(meta).with_data(checksums, data)
 }
 
 /// The frame that asks a shard to flush all groups of a pool of which it is primary.
@@ -105,7 +105,7 @@ fn pages(header: &Header, count_max: usize) -> Result<PageRange, Code> {
 /// # Errors
 /// - 2 `InvalidArgument`: the range or the payload does not fit the opcode.
 /// - 7 `Unsupported`: the opcode is not one of client I/O.
-pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
+pub fn frame_request(id: RequestId, mut frame: Frame) -> Result<Request, Code> {
     let header = frame.header;
     let key = header.key;
     let fua = header.flags & flags::FUA != 0;
@@ -134,12 +134,12 @@ pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
             if !sectors || !in_page || header.offset as usize >= BLOCK_SIZE {
                 return Err(Code::InvalidArgument);
             }
-            let bytes = frame.data.ok_or(Code::InvalidArgument)?;
+            let bytes = frame.data.take().ok_or(Code::InvalidArgument)?;
             GroupOperation::WriteSectors { key, offset: header.offset, bytes, fua }
         }
         Opcode::Write => {
             let pages = pages(&header, PAGES_PER_WRITE_MAX)?;
-            let (Some(bytes), Some(checksums)) = (frame.data, frame.checksums) else {
+            let (Some(bytes), Some(checksums)) = (frame.data.take(), frame.checksums.take()) else {
                 return Err(Code::InvalidArgument);
             };
             if checksums.len() != usize::from(pages.count) {
@@ -151,7 +151,7 @@ pub fn frame_request(id: RequestId, frame: Frame) -> Result<Request, Code> {
             let Meta::Place(PlaceMeta { source_epoch }) = frame.meta else {
                 return Err(Code::InvalidArgument);
             };
-            let content = frame.data.zip(frame.checksums);
+            let content = frame.data.take().zip(frame.checksums.take());
             let count_max = if content.is_some() { PAGES_PER_WRITE_MAX } else { usize::MAX / PAGE_SIZE };
             let pages = pages(&header, count_max)?;
             let data = content.map(|(bytes, checksums)| PageData { bytes, checksums });
@@ -283,7 +283,7 @@ pub fn flushed_frame(pool: &'static BufferPool, number: u64, groups: &[GroupId])
 ///
 /// # Errors
 /// The frame's status, or 308 `FrameInvalid` if the parts of the frame do not match.
-pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
+pub fn frame_answer(mut frame: Frame) -> Result<Answer, Code> {
     if let Some(code) = frame.header.status {
         return Err(code);
     }
@@ -296,8 +296,8 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
         Opcode::WriteReply => Ok(Answer::Reply(Reply::Done, served)),
         Opcode::ReadReply if frame.data.is_none() => Ok(Answer::Reply(Reply::Data(None), served)),
         Opcode::ReadReply => {
-            let checksums = frame.checksums.ok_or(Code::FrameInvalid)?;
-            let data = PageData { bytes: bytes(frame.data)?, checksums };
+            let checksums = frame.checksums.take().ok_or(Code::FrameInvalid)?;
+            let data = PageData { bytes: bytes(frame.data.take())?, checksums };
             Ok(Answer::Reply(Reply::Data(Some(data)), served))
         }
         Opcode::BlockStatusReply if frame.header.flags & flags::BLOCKS != 0 => {
@@ -311,7 +311,7 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
             Ok(Answer::Reply(Reply::Blocks(list.chunks_exact(4).map(index).collect()), served))
         }
         Opcode::BlockStatusReply if frame.header.flags & flags::HOLDERS != 0 => {
-            let list = bytes(frame.data)?;
+            let list = bytes(frame.data.take())?;
             if list.len() != frame.header.length as usize * 4 {
                 return Err(Code::FrameInvalid);
             }
@@ -322,7 +322,7 @@ pub fn frame_answer(frame: Frame) -> Result<Answer, Code> {
             Ok(Answer::Reply(Reply::Holders(list.chunks_exact(4).map(layer).collect()), served))
         }
         Opcode::BlockStatusReply => {
-            let (bits, count) = (bytes(frame.data)?, frame.header.length as usize);
+            let (bits, count) = (bytes(frame.data.take())?, frame.header.length as usize);
             if count.div_ceil(8) != bits.len() {
                 return Err(Code::FrameInvalid);
             }

@@ -45,7 +45,7 @@ impl Memory {
         let Some(sent) = &frame.data else { return frame };
         let mut buffer = self.overflow.alloc(sent.len()).expect("the overflow memory is large enough");
         buffer.copy_from_slice(sent);
-        Frame { data: Some(buffer.freeze()), ..frame }
+        frame.clone().with_data(frame.checksums.clone(), Some(buffer.freeze()))
     }
 
     /// Copies a received frame's data into the pool of the receiving host, as a real connection does.
@@ -55,7 +55,7 @@ impl Memory {
         match self.pools[host].alloc_for(claim, sent.len()) {
             Some(mut buffer) => {
                 buffer.copy_from_slice(sent);
-                Frame { data: Some(buffer.freeze()), ..frame }
+                frame.clone().with_data(frame.checksums.clone(), Some(buffer.freeze()))
             }
             None if claim == Claim::Replication => self.copy(frame),
             None => Frame::busy(frame.header),

@@ -128,7 +128,8 @@ mod tests {
     use super::*;
 
     const SIZE: u64 = 1 << 30;
-    const FULL: Agreed = Agreed { structured: true, allocation: true, since: None, read_only: false, window: false };
+    const FULL: Agreed =
+        Agreed { structured: true, allocation: true, since: None, read_only: false, window: false };
 
     fn request(command: u16, flags: u16, offset: u64, length: u32) -> Request {
         Request { flags, command, cookie: 1, offset, length }

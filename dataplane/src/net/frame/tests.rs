@@ -27,7 +27,7 @@ fn append(pages: usize, seed: u8) -> Frame {
         previous_first: Version::ZERO,
         previous_last: version,
     };
-    let mut frame = Frame { meta: Meta::Append(meta), ..Frame::new(Header::new(Opcode::Append)) };
+    let mut frame = Frame::new(Header::new(Opcode::Append)).with_meta(Meta::Append(meta));
     if pages > 0 {
         let data = filled(pages * PAGE_SIZE, seed);
         frame.checksums = Some(page_checksums(&data));
@@ -37,7 +37,7 @@ fn append(pages: usize, seed: u8) -> Frame {
 }
 
 fn list(length: usize) -> Frame {
-    Frame { data: Some(filled(length, 1)), ..Frame::new(Header::new(Opcode::Compare)) }
+    Frame::new(Header::new(Opcode::Compare)).with_data(None, Some(filled(length, 1)))
 }
 
 fn bytes_of(frame: &Frame) -> Vec<u8> {

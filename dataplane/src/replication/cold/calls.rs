@@ -220,7 +220,7 @@ impl Calls {
     ) -> u64 {
         let part = FragmentPart::new(unit, version, PageRange::new(0, data.checksums.len() as u16));
         let (meta, checksums, data) = (Meta::Fragment(part), Some(data.checksums), Some(data.bytes));
-        let mut frame = Frame { meta, checksums, data, ..to.frame(Opcode::PutFragment) };
+        let mut frame = to.frame(Opcode::PutFragment).with_meta(meta).with_data(checksums, data);
         frame.header.flags = flags;
         self.send(context, to, frame, vec![part])
     }

@@ -189,7 +189,7 @@ impl Keepers {
         *self.pushes.entry((store, group)).or_default() += 1;
         let record =
             Record::Push { token, group, key, unit, version, as_of: Seq(0), data, lost: 0, stub_checksum: 0 };
-        context.out.push(Action::Append { store, record });
+        context.out.push(Action::Append { store, record: record.into() });
         token
     }
 

@@ -12,7 +12,6 @@ use xsan_formats::wire::header::flags;
 
 use super::{Job, Keepers, Place, Request, is_current, reply};
 use crate::disk::buffers::Claim;
-use crate::net::frame::Frame;
 use crate::replication::Action;
 use crate::replication::context::Context;
 use crate::store::{PageData, ReadError, ReadPages};
@@ -26,11 +25,7 @@ fn units_of(parts: &[FragmentPart]) -> u64 {
 
 impl Request {
     fn send_pages(&self, context: &mut Context<'_>, units: u64, data: PageData) {
-        let frame = Frame {
-            checksums: Some(data.checksums),
-            data: Some(data.bytes),
-            ..reply(&self.header, units, None)
-        };
+        let frame = reply(&self.header, units, None).with_data(Some(data.checksums), Some(data.bytes));
         context.out.push(Action::KeeperReply { to: self.from, frame });
     }
 

@@ -120,7 +120,7 @@ impl Primary {
         repair.asked = next;
         repair.tried.push(next);
         let (key, pages) = (repair.read.key, repair.read.pages);
-        let number = context.shared.add_token(Token::Repair(repair));
+        let number = context.shared.add_token(Token::Repair(Box::new(repair)));
         // The other replica must first apply the entries that this store had applied when it read.
         context.send(next, frames::numbered(Opcode::Commit, self.id, self.epoch, self.replica.acked.0));
         let mut ask = frames::about(Opcode::FetchPages, self.id, self.epoch, key, pages);
@@ -181,7 +181,7 @@ impl Primary {
     pub(super) fn on_pages(&mut self, context: &mut Context<'_>, from: NodeId, mut frame: Frame) {
         let number = frame.header.request_id;
         let mut repair = match context.shared.take_token(number) {
-            Some(Token::Repair(repair)) if repair.read.group == self.id && repair.asked == from => repair,
+            Some(Token::Repair(repair)) if repair.read.group == self.id && repair.asked == from => *repair,
             Some(other) => return context.shared.put_back_token(number, other),
             None => return,
         };

@@ -252,6 +252,7 @@ impl Cluster {
                     });
                 }
                 Action::Append { record, .. } => {
+                    let record = record.into_inner();
                     let is_after_refusal =
                         refused.iter().any(|(earlier, _)| earlier.group() == record.group());
                     match self.node(id).store.append(record.clone()) {

@@ -128,6 +128,7 @@ impl Script {
             }
             Action::CancelSends { to, .. } => format!("unsend to {to}"),
             Action::Append { record, .. } => {
+                let record = record.into_inner();
                 let line = match &record {
                     Record::Entry(entry) => format!("journal {}", show_entry(entry)),
                     Record::Push { key, unit, version, as_of, lost, .. } => {

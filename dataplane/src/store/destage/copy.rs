@@ -40,6 +40,8 @@ pub(super) struct Copying {
     stays: bool,
 }
 
+crate::pooled::poolable!(Copying);
+
 impl Store {
     pub(super) fn runs_of(&self, block: usize, snapshot: &Snapshot, runs: &mut Vec<Run>) {
         let first = runs.len();
@@ -122,7 +124,7 @@ impl Store {
             self.operations.read(purpose, self.layout.journal_device, offset, buffer);
         }
         let copying = Copying { left, parts, pieces, run, bad: Vec::new(), stays: false };
-        self.destage.copying.insert(number, copying);
+        self.destage.copying.insert(number, copying.into());
         if left == 0 {
             self.write_run(number);
         }
@@ -138,7 +140,8 @@ impl Store {
         if self.failed {
             return;
         }
-        let copying = self.destage.copying.get_mut(&number).expect("a run is kept until it is written");
+        let copying =
+            &mut **self.destage.copying.get_mut(&number).expect("a run is kept until it is written");
         let pages = &copying.run.pages[copying.pieces[piece].clone()];
         let snapshot = &mut self.destage.blocks[copying.run.block];
         let part = &mut copying.parts[piece];

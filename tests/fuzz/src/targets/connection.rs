@@ -107,7 +107,7 @@ fn frames() -> Vec<Frame> {
     let mut frames: Vec<Frame> = frames
         .map(|opcode| {
             let frame = frame(*opcode);
-            let meta = |meta| Frame { meta, ..frame.clone() };
+            let meta = |meta| frame.clone().with_meta(meta);
             match opcode {
                 Opcode::Append | Opcode::FetchReply => with_pages(meta(append(EntryKind::Write)), 2),
                 Opcode::PeerInfo => {
@@ -139,7 +139,7 @@ fn frames() -> Vec<Frame> {
             }
         })
         .collect();
-    frames.push(Frame { meta: append(EntryKind::Zero), ..frame(Opcode::Append) });
+    frames.push(frame(Opcode::Append).with_meta(append(EntryKind::Zero)));
     frames.push(with_pages(frame(Opcode::Write), 17));
     let mut sectors = with_list(frame(Opcode::Write), &[7; 512]);
     sectors.header.flags = flags::SUB_PAGE | flags::FUA;
