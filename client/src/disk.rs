@@ -459,7 +459,12 @@ impl Disk {
     }
 
     /// `room` is the answer before the reply.
-    async fn request(&self, mut header: Header, payload: &[u8], room: Answer) -> Result<Answer, DiskError> {
+    async fn request(
+        &self,
+        mut header: Header,
+        payload: &[u8],
+        mut room: Answer,
+    ) -> Result<Answer, DiskError> {
         let place = room.place.as_ref().map(Place::offset);
         header.flags |= place.map_or(0, |_| FLAG_IN_WINDOW);
         let exchange = async {
@@ -471,6 +476,7 @@ impl Disk {
                 pending.last_number = pending.last_number.wrapping_add(1);
                 let cookie = u64::from(pending.last_number) << 32 | place.unwrap_or(0) as u64;
                 let requests = pending.requests.as_mut().ok_or_else(broken)?;
+                room.place.iter_mut().for_each(|place| place.is_lent = true);
                 requests.insert(cookie, Request { cookie, offset: header.offset, answer: room, done });
                 (cookie, requests.len() == 1)
             };
@@ -600,7 +606,8 @@ async fn receive_one(reader: &mut Reader, pending: &Mutex<Pending>) -> Result<()
     Ok(())
 }
 
-fn end(request: Request) {
+fn end(mut request: Request) {
+    request.answer.place.iter_mut().for_each(|place| place.is_lent = false);
     let result = match request.answer {
         Answer { errno: 0, .. } => Ok(request.answer),
         Answer { loss: Some(text), .. } => Err(DiskError::Refused(text)),

@@ -12,7 +12,6 @@ pub mod group_map;
 pub mod hash;
 pub mod io;
 pub mod net;
-pub mod pooled;
 pub mod program;
 pub mod replication;
 pub mod shard;

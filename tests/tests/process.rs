@@ -172,5 +172,7 @@ mod usage;
 mod vhost;
 #[path = "process/votes.rs"]
 mod votes;
+#[path = "process/window.rs"]
+mod window;
 #[path = "process/writers.rs"]
 mod writers;

@@ -1,6 +1,6 @@
 //! Memory that a connection on the Unix socket shares with the node. Payloads there need not pass the socket.
 //!
-//! Invariant: a place is used by one request, and is free again only after its answer. If none comes, the connection has ended.
+//! Invariant: a place is used by one request, and is free again only after its answer. Without one, the node may still use it.
 
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -38,6 +38,8 @@ pub(super) struct Place {
     window: Arc<Window>,
     bits: u128,
     length: usize,
+    /// The node may have a request for it, which it has not answered.
+    pub is_lent: bool,
 }
 
 /// The bytes of a read.
@@ -89,7 +91,7 @@ impl Window {
         let firsts = used.trailing_ones()..=u128::BITS - count;
         let bits = firsts.map(|first| ((1 << count) - 1) << first).find(|bits| *used & bits == 0)?;
         *used |= bits;
-        Some(Place { window: Arc::clone(self), bits, length })
+        Some(Place { window: Arc::clone(self), bits, length, is_lent: false })
     }
 }
 
@@ -119,7 +121,9 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        *self.window.used.lock().unwrap_or_else(PoisonError::into_inner) &= !self.bits;
+        if !self.is_lent {
+            *self.window.used.lock().unwrap_or_else(PoisonError::into_inner) &= !self.bits;
+        }
     }
 }
 
@@ -138,5 +142,27 @@ impl Deref for Payload {
 impl From<Vec<u8>> for Payload {
     fn from(bytes: Vec<u8>) -> Self {
         Self(Err(bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+
+    use super::*;
+
+    /// After a timeout, a stalled node wrote the data of a later request at the offset of the earlier one.
+    #[test]
+    fn a_place_without_an_answer_is_never_used_again() {
+        let file = memfd_create("test", MemfdFlags::CLOEXEC).unwrap();
+        ftruncate(&file, WINDOW_BYTES as u64).unwrap();
+        let window = Arc::new(Window::map(file).unwrap());
+        let [answered, mut lost] = [PLACE_BYTES + 1, 1].map(|length| window.place(length).unwrap());
+        assert_eq!([answered.offset(), lost.offset()], [0, 2 * PLACE_BYTES]);
+        lost.is_lent = true;
+        drop((answered, lost));
+        assert_eq!(window.place(2 * PLACE_BYTES).unwrap().offset(), 0);
+        assert_eq!(window.place(3 * PLACE_BYTES).unwrap().offset(), 3 * PLACE_BYTES);
+        assert!(window.place(WINDOW_BYTES - 2 * PLACE_BYTES).is_none());
     }
 }

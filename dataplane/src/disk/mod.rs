@@ -10,6 +10,7 @@ pub mod eventfd;
 pub mod monoio_buffers;
 pub mod os;
 pub mod polling;
+pub mod pooled;
 pub mod reactor;
 pub mod read_ahead;
 pub mod region;

@@ -19,7 +19,7 @@ use rustix::time::ClockId;
 const TCP_RTO_MAX_MS: libc::c_int = 44;
 
 /// monoio's sockets do not implement `AsFd`.
-fn borrow(socket: &impl AsRawFd) -> BorrowedFd<'_> {
+pub fn borrow(socket: &impl AsRawFd) -> BorrowedFd<'_> {
     // SAFETY: the owner keeps the descriptor open during the one system call for which it is borrowed.
     unsafe { BorrowedFd::borrow_raw(socket.as_raw_fd()) }
 }

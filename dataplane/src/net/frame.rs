@@ -14,7 +14,7 @@ use xsan_formats::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo
 
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;
-use crate::pooled::{Pooled, poolable};
+use crate::disk::pooled::{Pooled, poolable};
 
 /// Size of the largest meta part. A Hello has none, because its payload is data.
 pub const META_MAX: usize = AppendMeta::SIZE;

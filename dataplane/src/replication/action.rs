@@ -11,8 +11,8 @@ use xsan_formats::map::Durability;
 use xsan_formats::units::PageRange;
 
 use crate::disk::buffers::{Buffer, BufferMut};
+use crate::disk::pooled::{Pooled, poolable};
 use crate::net::frame::Frame;
-use crate::pooled::{Pooled, poolable};
 use crate::store::{PageData, Record};
 
 /// An action that the shard carries out for replication, in the order given.

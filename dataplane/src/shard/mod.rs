@@ -33,6 +33,7 @@ use xsan_formats::wire::session::Hello;
 use crate::disk::buffers::{BufferPool, Claim};
 use crate::disk::driver::NoIoUring;
 use crate::disk::os;
+use crate::disk::pooled::Pooled;
 use crate::disk::ring::{Completed, DiskRing};
 use crate::disk::write_cache::WriteCache;
 use crate::gateway::limits::Sharing;
@@ -42,7 +43,6 @@ use crate::io::DiskAction;
 use crate::net::connection::Outbox;
 use crate::net::frame::Frame;
 use crate::net::notify::Notify;
-use crate::pooled::Pooled;
 use crate::replication::{
     Action, Change, Driver, GroupOperation, Origin, Output, Replication, Reply, Request, RequestId, Served,
     StoreTable,

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use xsan_formats::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, PATH_SEEDS, Plan, run};
+use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
 const SEEDS_MAX: u64 = 300;
@@ -19,7 +19,7 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let first = [PATH_SEEDS.start, LASTING_SEEDS.start, COLD_SEEDS.start]
+        let first = [LEAVING_SEEDS.start, PATH_SEEDS.start, LASTING_SEEDS.start, COLD_SEEDS.start]
             .into_iter()
             .find(|first| *first <= known)
             .unwrap_or(1);

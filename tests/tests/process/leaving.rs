@@ -5,7 +5,9 @@ use std::time::Duration;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::node_name;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
+use xsan_tests::faults::rot;
 use xsan_tests::load::nbd::Client;
+use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
 const BYTES: usize = 24 << 20;
@@ -91,4 +93,28 @@ fn a_clone_gets_its_own_policy_and_home_beside_writers_and_a_kill() {
     {
         assert!(cluster.content(0, name, BYTES).unwrap() == *content, "{name} differs");
     }
+}
+
+/// The copy cannot be cancelled, so there must be a way past such a page.
+#[test]
+fn a_lost_page_of_the_template_stops_no_clone_that_has_overwritten_it() {
+    let cluster = Cluster::start_small(1).unwrap();
+    cluster.create_volume("base", "4MiB", 1).unwrap();
+    let mut content = cluster.fill(0, "base", 4 << 20, 1).unwrap();
+    rot::wait_destaged(&cluster, "base", 1).unwrap();
+    cluster.run("snapshot create base@t").unwrap();
+    cluster.run("volume clone base@t a").unwrap();
+    let (device, page) = (cluster.node(0).device_file(), 21 * PAGE..22 * PAGE);
+    assert!(
+        rot::overwrite(&device, |found| *found == content[page.clone()], &mut Random::new(1)).unwrap() > 0
+    );
+    cluster.run("volume flatten a --copy").unwrap();
+    content[page.clone()].fill(7);
+    cluster.connect(0, "a").unwrap().write(page.start as u64, &[7; PAGE]).unwrap();
+    until("the copy ends", RESYNC_DEADLINE, || {
+        let moves = cluster.control().map()?.moves;
+        Ok(if moves.is_empty() { Look::Done(()) } else { Look::NotYet(format!("{moves:?}")) })
+    })
+    .unwrap();
+    assert!(cluster.content(0, "a", content.len()).unwrap() == content);
 }

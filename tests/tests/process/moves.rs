@@ -165,6 +165,40 @@ fn a_move_stops_below_the_fill_limit_is_reported_and_is_reversed() {
     cluster.stop().unwrap();
 }
 
+/// Regression: the primaries had passed their blocks during the loss. So the move ended, and all data read as zeroes.
+#[test]
+fn a_move_that_a_loss_has_stopped_copies_the_rest_after_the_acceptance() {
+    let mut cluster = small_cluster();
+    run(&cluster, "policy create one --replica-count 1");
+    drop((fill(&cluster, "vm", "one", 48), fill(&cluster, "ballast", "two", 152)));
+    let holder = cluster.control().locate("vm", 0).unwrap().replicas.remove(0).node_name;
+    let victim = cluster.nodes().iter().position(|node| node.name == holder).unwrap();
+    run(&cluster, "volume set vm --policy two");
+    run(&cluster, "cluster set fill-limit 50");
+    cluster.wait_finding("TASK_STALLED", "volume vm", true).unwrap();
+    cluster.kill_node(victim).unwrap();
+    cluster.give_up(&[victim]).unwrap();
+    cluster.wait_finding("DATA_LOST", "volume vm", true).unwrap();
+    run(&cluster, "volume delete ballast --yes");
+    run(&cluster, "cluster set fill-limit 90");
+    // A move tries again within 5 s after it has found no room.
+    thread::sleep(Duration::from_secs(6));
+    let lost = run(&cluster, "volume missing vm");
+    let is_lost = |mib: &u64| {
+        let ranges = lost.as_array().unwrap().iter();
+        let mut ranges = ranges.map(|range| ["offset", "length"].map(|field| range[field].as_u64().unwrap()));
+        ranges.any(|[offset, length]| (offset..offset + length).contains(&(mib * MIB)))
+    };
+    run(&cluster, "volume accept-loss vm --yes");
+    wait_moved(&cluster, "vm");
+    let stored = cluster.content((victim + 1) % 3, "vm", 48 << 20).unwrap();
+    let kept = Vec::from_iter((0..48).filter(|mib| !is_lost(mib)));
+    assert!(!kept.is_empty(), "{lost}");
+    for mib in kept {
+        assert!(stored[(mib * MIB) as usize..].starts_with(&content(mib)), "MiB {mib} differs");
+    }
+}
+
 /// Regression: the half copies of many blocks took the last free space, and the move never ended.
 #[test]
 fn fewer_replicas_free_the_space_of_nearly_full_stores() {

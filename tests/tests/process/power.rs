@@ -89,6 +89,8 @@ fn flush_fails(client: &mut Client) -> bool {
 fn a_client_that_outlives_its_gateway_learns_of_lost_writes_and_no_other_does() {
     let mut cluster = Cluster::prepare_switched(NODES, Power::options(), seed()).unwrap();
     let mut power = Power::start(&mut cluster, NODES, seed()).unwrap();
+    // With a home, no block of the volume `single` would be on another node.
+    cluster.run("policy set default --locality any").unwrap();
     for (volume, replica_count) in [("single", 1), ("idle", 3), ("running", 3), ("rebooted", 3), ("local", 3)]
     {
         cluster.create_volume(volume, "128MiB", replica_count).unwrap();

@@ -157,7 +157,8 @@ impl Count {
 
     /// In a lineage with volumes of others, the layers count that the own volumes and snapshots build on.
     fn of_layers(&self, state: &ClusterState, lineage: Lineage, own: &[&Volume]) -> Option<u64> {
-        let moved = state.map().moves.get(&lineage).and_then(|one| self.usage.stored_bytes(one.to));
+        let to = state.map().moves.get(&lineage).filter(|one| one.marks.is_none() || one.stage.is_split());
+        let moved = to.and_then(|one| self.usage.stored_bytes(one.to));
         let stored = self.usage.stored_bytes(lineage)? + moved.unwrap_or(0);
         if own.len() == state.map().volumes.of_lineage(lineage).count() {
             return Some(stored);

@@ -129,7 +129,7 @@ impl ClusterState {
         }
     }
 
-    fn refuse_blocks_of_part(
+    pub(super) fn refuse_blocks_of_part(
         &mut self,
         part: (Lineage, bool),
         groups: &BTreeSet<GroupId>,

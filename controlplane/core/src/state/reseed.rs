@@ -28,8 +28,9 @@ impl ClusterState {
         self.on_incomplete(&leaving, touched);
         let all = self.map.groups.keys().copied().collect();
         for lineage in BTreeSet::from_iter(self.map.volumes.values().map(|volume| volume.lineage)) {
-            if self.map.moves.get(&lineage).is_some() {
-                self.refuse_blocks(lineage, &all, touched);
+            if let Some(one) = self.map.moves.get(&lineage) {
+                // The family of a leaving clone keeps its blocks.
+                self.refuse_blocks_of_part((lineage, one.marks.is_some()), &all, touched);
             }
         }
     }

@@ -185,6 +185,22 @@ mod tests {
     }
 
     #[test]
+    fn data_in_a_window_lies_within_one_that_was_agreed() {
+        let shared = Agreed { window: true, ..FULL };
+        let at = |command, place: usize| Request {
+            cookie: 7 << 32 | place as u64,
+            ..request(command, flag::IN_WINDOW, 0, 4096)
+        };
+        for command in [command::READ, command::WRITE] {
+            assert!(check(&at(command, WINDOW_BYTES - 4096), shared, SIZE).is_ok());
+            assert_eq!(check(&at(command, WINDOW_BYTES - 4095), shared, SIZE), Err(Errno::Inval));
+            assert_eq!(check(&at(command, u32::MAX as usize), shared, SIZE), Err(Errno::Inval));
+            assert_eq!(check(&at(command, 0), FULL, SIZE), Err(Errno::Inval));
+        }
+        assert_eq!(check(&at(command::TRIM, 0), shared, SIZE), Err(Errno::Inval));
+    }
+
+    #[test]
     fn zeroes_that_stay_allocated_are_not_fast() {
         let zeroes = |flags| check(&request(command::WRITE_ZEROES, flags, 0, 4096), FULL, SIZE);
         assert_eq!(zeroes(flag::FAST_ZERO | flag::NO_HOLE), Err(Errno::NotSup));

@@ -8,13 +8,14 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, RawFd};
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use vm_memory::{FileOffset, MmapRegion, VolatileMemory};
 use xsan_formats::limits::WINDOW_BYTES;
 
+use crate::disk::os;
 use crate::volume::request::{Segment, Segments};
 
 pub(super) struct Window(MmapRegion);
@@ -31,10 +32,8 @@ impl Window {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = SendAncillaryBuffer::new(&mut space);
         ancillary.push(SendAncillaryMessage::ScmRights(&files));
-        // SAFETY: the handshake that calls this keeps the socket open.
-        let socket = unsafe { BorrowedFd::borrow_raw(socket) };
         let sent = sendmsg(
-            socket,
+            os::borrow(&socket),
             &[IoSlice::new(reply)],
             &mut ancillary,
             SendFlags::DONTWAIT | SendFlags::NOSIGNAL,

@@ -208,7 +208,7 @@ fn deadlines_raise_the_floor_up_to_a_quarter_of_the_devices() {
     workload.degraded_bytes = 1 << 30;
     assert_eq!(floors.next(workload), floors);
     (workload.degraded_bytes, workload.scrub_seconds) = (0, 0);
-    assert_eq!(floors.next(workload), Floors::default());
+    assert_eq!(floors.next(workload), Floors { rebuild: 0, scrub: 0, highest: 128 << 20 });
     workload.degraded_bytes = 100 << 40;
     assert_eq!(floors.next(workload).rebuild, 128 << 20);
 }

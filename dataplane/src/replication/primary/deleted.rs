@@ -26,7 +26,12 @@ const LINEAGE_BLOCKS_SCANNED: usize = 32;
 
 fn mode_of(context: &Context<'_>, lineage: Lineage) -> Mode {
     let tree = context.shared.lineages.get(lineage);
-    tree.map_or(Mode::default(), |tree| Mode { is_moving: tree.is_moving(), is_turning: tree.is_turning() })
+    let to = context.shared.lineages.moves_to(lineage);
+    tree.map_or(Mode::default(), |tree| Mode {
+        is_moving: tree.is_moving(),
+        is_turning: tree.is_turning(),
+        to,
+    })
 }
 
 impl Primary {
@@ -145,7 +150,10 @@ impl Primary {
         let tree = context.shared.lineages.get(key.lineage);
         let moves_whole = tree.is_some_and(|tree| tree.is_moving() && !tree.moves_part());
         if !moves_whole && context.shared.lineages.is_deleted(key) {
-            return self.zero_unread(context, key, PageRange::new(0, PAGES_PER_BLOCK as u16), left);
+            // While this layer had the block, a leaving clone may have written it in a layer that the search has passed.
+            let leaving = tree.filter(|tree| tree.is_moving()).cloned();
+            return leaving.is_none_or(|tree| self.move_block(context, &tree, key, left))
+                && self.zero_unread(context, key, PageRange::new(0, PAGES_PER_BLOCK as u16), left);
         }
         let Some(tree) = context.shared.lineages.get(key.lineage).cloned() else { return true };
         if tree.is_moving() {

@@ -161,7 +161,7 @@ impl Primary {
                 .all(|layer| self.zero_unread(context, BlockKey { layer, ..key }, BLOCK, left));
         }
         let is_cleared = self.searches.has_cleared(block_of(key)) || Mutation::MoveTurnedUncleared.is_on();
-        // Such a move never ends, and the new group may be one whose blocks are refused.
+        // The new group may be one whose blocks are refused. The move goes on once the loss is accepted.
         let is_stopped = context
             .shared
             .lineages
@@ -169,10 +169,10 @@ impl Primary {
             .volumes
             .of_lineage(key.lineage)
             .any(|volume| volume.has_lost_blocks);
-        if held.is_empty() || is_stopped || is_turning && is_cleared && self.moves.block().is_none() {
+        if held.is_empty() || is_turning && is_cleared && self.moves.block().is_none() {
             return true;
         }
-        if self.moves.is_delayed(key.lineage, context.now_ns) {
+        if is_stopped || self.moves.is_delayed(key.lineage, context.now_ns) {
             self.searches.postpone(key.lineage, context.now_ns);
             return true;
         }
@@ -215,8 +215,14 @@ impl Primary {
             |layer| Mutation::SharedLayersLeft.is_on() && tree.moves_part() && tree.is_shared(layer);
         let is_copied =
             |layer: &Layer| tree.has_layer(*layer) && tree.moves_layer(*layer) && !is_left(*layer);
+        // A clone leaves behind what only its family reads. So a write also frees its copy from a lost page there.
+        let to = context.shared.lineages.moves_to(key.lineage).filter(|_| tree.moves_part());
+        let readers = to.and_then(|to| context.shared.lineages.get(to));
         for layer in self.layers_of(context, key).into_iter().filter(is_copied) {
             let key = BlockKey { layer, ..key };
+            // Partial units are copied whole, so they hide the units below them.
+            let (unread, shadowed) =
+                readers.map_or((0, 0), |readers| self.unread_units(context, readers, key));
             let present = self.replica.unit_versions_after(context, key, self.replica.applied);
             let before = copied.get(&layer).copied().unwrap_or([Version::ZERO; UNITS_PER_BLOCK]);
             for unit in (0..UNITS_PER_BLOCK).filter(|unit| present[*unit] != before[*unit]) {
@@ -225,7 +231,7 @@ impl Primary {
                 // A whiteout is needed only where it replaces or hides another one.
                 let is_needed = !is_whiteout || before[unit] != Version::ZERO || below & 1 << unit != 0;
                 match parts.last_mut() {
-                    _ if !is_needed => {}
+                    _ if !is_needed || (unread | shadowed) & 1 << unit != 0 => {}
                     _ if is_whiteout => parts.push((layer, PageRange::new(pages.first, 1))),
                     Some((last, run))
                         if *last == layer
@@ -352,8 +358,10 @@ impl Primary {
             _ => (BlockKey { layer: marks, ..key }, PageRange::new(0, 1), true),
         };
         // A full store needs the mark to get free space. So it may use the reserve: a group has few marks at once.
+        // The marks of a clone stay until its move ends, so they leave the last room to clients.
+        let reserve = if moves_part { CopyReserve::Small } else { CopyReserve::Least };
         let view = context.stores.view(self.replica.store);
-        if has_data && view.admit_copy(self.id, key, 0, CopyReserve::Least).is_err() {
+        if has_data && view.admit_copy(self.id, key, 0, reserve).is_err() {
             return self.fail_move(context, Code::StorageFull);
         }
         if !self.is_active() || !self.serves() || view.admit(0).is_err() {

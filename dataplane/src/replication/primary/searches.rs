@@ -31,6 +31,8 @@ pub(super) enum Search {
 pub(super) struct Mode {
     pub is_moving: bool,
     pub is_turning: bool,
+    /// One clone may leave its family directly after another.
+    pub to: Option<Lineage>,
 }
 
 /// The search of one lineage.

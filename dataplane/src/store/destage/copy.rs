@@ -40,7 +40,7 @@ pub(super) struct Copying {
     stays: bool,
 }
 
-crate::pooled::poolable!(Copying);
+crate::disk::pooled::poolable!(Copying);
 
 impl Store {
     pub(super) fn runs_of(&self, block: usize, snapshot: &Snapshot, runs: &mut Vec<Run>) {

@@ -118,6 +118,9 @@ fn a_loss_in_the_new_pool_refuses_only_the_blocks_of_the_leaving_clone() {
     let mut state = family();
     leave(&mut state, "a", "two").unwrap();
     advance(&mut state);
+    let mut reseeded = state.clone();
+    reseeded.doubt_moving_data();
+    assert_eq!(["a", "b", "vm"].map(|name| volume(&reseeded, name).has_lost_blocks), [true, false, false]);
     let one = state.map.moves[&volume(&state, "a").lineage];
     let lost = BTreeSet::from([state.map.pools[&one.pool].group_of(one.to, BlockIndex(0))]);
     state.on_emptied(&lost, &mut Touched::default());

@@ -21,9 +21,9 @@ pub trait Poolable: Sized + 'static {
 
 macro_rules! poolable {
     ($type:ty) => {
-        impl $crate::pooled::Poolable for $type {
-            fn spare() -> &'static std::thread::LocalKey<$crate::pooled::Spare<Self>> {
-                thread_local!(static SPARE: $crate::pooled::Spare<$type> = const { std::cell::RefCell::new(Vec::new()) });
+        impl $crate::disk::pooled::Poolable for $type {
+            fn spare() -> &'static std::thread::LocalKey<$crate::disk::pooled::Spare<Self>> {
+                thread_local!(static SPARE: $crate::disk::pooled::Spare<$type> = const { std::cell::RefCell::new(Vec::new()) });
                 &SPARE
             }
         }
