@@ -35,7 +35,7 @@ impl TokenBucket {
             self.full_at_ns.store(now_ns, Ordering::Relaxed);
             self.rate.store(rate, Ordering::Relaxed);
         }
-        let size_ns = duration_ns(burst.max(rate / BURST_PART).max(1), rate);
+        let size_ns = duration_ns(bucket_size(rate, burst), rate);
         let debt_ns =
             self.full_at_ns.load(Ordering::Relaxed).saturating_sub(now_ns).saturating_sub(size_ns - 1);
         if debt_ns > 0 {
@@ -68,6 +68,11 @@ impl TokenBucket {
     pub fn set_part(&self, part: f64) {
         self.ceded.store(WHOLE - ((part * WHOLE as f64) as u64).clamp(1, WHOLE), Ordering::Relaxed);
     }
+}
+
+/// The amount that may pass at once, also if the limit names no burst.
+pub fn bucket_size(rate: u64, burst: u64) -> u64 {
+    burst.max(rate / BURST_PART).max(1)
 }
 
 fn duration_ns(amount: u64, rate: u64) -> u64 {

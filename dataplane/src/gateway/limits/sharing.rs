@@ -12,6 +12,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use xsan_common::rates::token_bucket::bucket_size;
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::{ClusterMap, Limits};
 use xsan_formats::wire::demand::{Demand, Use, fair_rate};
@@ -102,10 +103,10 @@ impl Excess {
         if rate == 0 {
             return 1.0;
         }
-        let rate = rate as f64;
+        let (rate, burst) = (rate as f64, bucket_size(rate, burst) as f64);
         let used: f64 = others.iter().chain([&own]).map(|one| one.per_second as f64).sum();
         self.0 = (self.0 + (used - rate) * seconds).max(0.0);
-        let available = rate - (self.0 - burst as f64).max(0.0) / REPAY_SECONDS;
+        let available = rate - (self.0 - burst).max(0.0) / REPAY_SECONDS;
         // With half of an equal part, an excess always shrinks, and no client stands still.
         (fair_rate(available, others) / rate).max(0.5 / (others.len() + 1) as f64)
     }

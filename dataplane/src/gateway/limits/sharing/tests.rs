@@ -62,6 +62,16 @@ fn nodes_that_take_turns_do_not_exceed_the_limit() {
     }
 }
 
+/// The requests that made up for a stall counted as an excess. So a volume that was open on two nodes lost 5 %.
+#[test]
+fn a_client_makes_up_for_short_stalls() {
+    let is_stalled = |ms| (455..500).contains(&(ms % 1000));
+    assert_near(
+        rates(IOPS, true, |node, ms| if node == 0 && !is_stalled(ms) { MANY } else { 0 }),
+        [2000, 0, 0],
+    );
+}
+
 #[test]
 fn nodes_without_reports_have_equal_parts() {
     assert_near(rates(IOPS, false, |node, _| [MANY, MANY, 0][node]), [667, 667, 0]);
