@@ -24,6 +24,7 @@ use super::error::ApiError;
 use super::{Context, file_snapshots, in_task, placing};
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
+use crate::observe::quotas::Count;
 use crate::observe::usage::Usage;
 
 /// How long to wait for the end of a request for snapshots. The leader ends it earlier, unless it fails.
@@ -261,6 +262,17 @@ async fn separate(
     let volume = context.volume_id(&request.name).await?;
     let command = Command::LeaveFamily(LeaveFamily { volume: volume.0, policy: request.policy });
     crate::policy::check_fit(context, &command).await?;
+    let before = context.handle.state();
+    let was_leaving = before.map().volumes.get(&volume).is_some_and(|volume| volume.is_leaving);
+    if !was_leaving && !before.catalog().quotas.is_empty() {
+        let mut after = (*before).clone();
+        after.apply(&command);
+        if let Some(leaving) = after.map().volumes.get(&volume).filter(|volume| volume.is_leaving)
+            && let Some(refusal) = Count::take(context, &before).await.refuse_copy(&after, leaving)
+        {
+            return Err(ApiError::Refused(refusal));
+        }
+    }
     context.propose_volume(command).await
 }
 

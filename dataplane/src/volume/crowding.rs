@@ -1,11 +1,12 @@
-//! Slows the writers of a home down while its replicas leave a crowded store.
+//! Slows writers down while replicas leave a crowded store.
 //!
 //! A home keeps its data on few stores, and a guest can fill these faster than the leader moves groups away.
+//! Homes also push the groups of common pools to the other stores, so those can fill in the same way.
 //! - The primary says when a write has taken new room in a store near the fill limit. The answer then waits here.
 //! - A volume's rate of such writes falls with 1/t. So it takes 1 % of the store in 8 hours, unless it is at `DELAY_NS_MAX`.
 //! - A write that finds no room is sent again. It fails when its time is over.
 //!
-//! Both happen only while the map shows moving replicas, or has had little time to show them.
+//! Both happen only while the map shows moving replicas, or has had little time to show them for a home.
 //! So a cluster that is full everywhere gives its last room at full speed, and then refuses writes at once.
 //!
 //! Rejected: a primary that refuses writes beyond a rate. Retries have no order, so some would time out beside free room.
@@ -38,7 +39,7 @@ struct Accounts {
     /// Whether replicas move in the present map. `None`: no volume had an account when it came.
     moves: Option<bool>,
     /// When replicas last moved.
-    moved_ns: u64,
+    moved_ns: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -55,7 +56,7 @@ impl Crowding {
         let mut accounts = self.0.borrow_mut();
         accounts.volumes.retain(|_, account| now_ns < account.last_ns + FORGET_NS);
         if accounts.moves == Some(true) {
-            accounts.moved_ns = now_ns;
+            accounts.moved_ns = Some(now_ns);
         }
         accounts.moves = (!accounts.volumes.is_empty()).then(|| has_moves(map));
     }
@@ -88,11 +89,11 @@ impl Accounts {
         let pool = map.pools.get(&group.pool())?;
         let stores = map.nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
         let has_other_store = stores.filter(|store| !store.failed).nth(pool.replica_count.into()).is_some();
-        if pool.home.is_none() || map.feature_level < FeatureLevel::AUTO_HOMES || !has_other_store {
+        if map.feature_level < FeatureLevel::AUTO_HOMES || !has_other_store {
             return None;
         }
         if *self.moves.get_or_insert_with(|| has_moves(map)) {
-            self.moved_ns = now_ns;
+            self.moved_ns = Some(now_ns);
         }
         let first = Account { since_ns: now_ns, last_ns: now_ns, paid_ns: now_ns };
         let account = self.volumes.entry(volume).or_insert(first);
@@ -101,7 +102,8 @@ impl Accounts {
         } else {
             first
         };
-        (now_ns < account.since_ns.max(self.moved_ns) + PLAN_NS).then_some(account)
+        let since_ns = pool.home.map(|_| account.since_ns).max(self.moved_ns)?;
+        (now_ns < since_ns + PLAN_NS).then_some(account)
     }
 }
 

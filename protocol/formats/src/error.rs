@@ -172,7 +172,7 @@ errors! {
     317 SnapshotReadOnly    Never   "a snapshot never changes" "clone it with xsan-cli volume clone, and change the clone";
     318 ContentDiffers      Never   "the volume does not have the content that the changes build on" "roll it back to the snapshot that the message names; else import a complete backup into a new volume";
     319 Moved               Refresh "the data was moved to other devices" "refresh the cluster map and send the request again";
-    320 VolumeMoving        Never   "the data of the volume is still moving to other devices" "wait until xsan-cli task list no longer shows the move, or reverse it with xsan-cli task cancel";
+    320 VolumeMoving        Never   "the data of the volume is still moving to other devices" "wait until xsan-cli task list no longer shows the move; xsan-cli task cancel reverses any but that of volume flatten --copy";
     321 DataShared          Never   "other volumes share data with the volume, or other buckets share its store, and would move too" "give all of them one policy: xsan-cli volume set <name> --policy <policy> --related, or the same with bucket set; or copy one volume out with xsan-cli volume flatten <name> --copy --policy <policy>";
     322 MinimumTooHigh      Never   "the devices cannot keep the minimum beside those of other volumes" "choose a lower --iops-min, or lower that of other volumes";
     323 PoolFull            Never   "the files of the libvirt pool would be larger than its parent volume" "enlarge the parent: xsan-cli volume resize <parent> --size <size>; thin volumes need no space for that";

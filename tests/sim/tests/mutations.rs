@@ -113,3 +113,8 @@ fn finds_bugs_in_the_decisions_about_links() {
     assert_found(&[Mutation::DemotedWithoutProbe], 4_000_011);
     assert_found(&[Mutation::LeaderStays], 4_000_015);
 }
+
+#[test]
+fn finds_bugs_in_the_copy_of_a_clone() {
+    assert_found(&[Mutation::SharedLayersLeft, Mutation::FamilyFollowsMarks], 8_000_000);
+}

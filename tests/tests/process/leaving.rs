@@ -63,6 +63,10 @@ fn a_clone_gets_its_own_policy_and_home_beside_writers_and_a_kill() {
     refusal("volume set a --policy gold").refused_with(&[Code::DataShared], &["flatten"]).unwrap();
     refusal("volume flatten base --copy").refused_with(&[Code::HasClones], &["base@t"]).unwrap();
 
+    run("quota set b --used 24MiB");
+    refusal("volume flatten b --copy").refused_with(&[Code::TenantFull], &["16 MiB"]).unwrap();
+    run("quota set b --used 1GiB");
+
     assert!(run("volume flatten a --copy --policy gold").contains("being copied out of its family"));
     a.work();
     run("snapshot create a@during");

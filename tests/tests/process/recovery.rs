@@ -63,6 +63,8 @@ fn start(cluster: &mut Cluster, index: usize, options: &[&str]) {
 #[test]
 fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
     let mut cluster = secure_cluster();
+    // Without a home, each node has some blocks of a single replica.
+    cluster.run("policy set default --locality any").unwrap();
     cluster.create_volume("whole", "16MiB", 3).unwrap();
     cluster.create_volume("part", "128MiB", 1).unwrap();
     let earlier = cluster.fill(1, "whole", SIZE, 1).unwrap();

@@ -375,7 +375,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         VolumeCommand::Flatten { name, copy: true, policy } => {
             let volume = client.separate_volume(name.get(), &policy.unwrap_or_default()).await;
             let volume = volume.about("volume", name.get())?;
-            let done = if volume.is_leaving { "being copied out of its family" } else { "without a family" };
+            let done = if volume.is_leaving { "is being copied out of its family" } else { "has no family" };
             Ok(describe_changed(client, &volume, as_json, done).await)
         }
         VolumeCommand::Flatten { name, .. } => {

@@ -213,20 +213,31 @@ struct Layout<'a> {
     data_parts: u8,
     /// The store of each part of each group, and whether it is still being filled.
     places: Vec<((NodeId, StoreId), bool)>,
+    /// The stores to which the replicas of a home go when its few stores fill, or lack a member.
+    spare: Vec<(NodeId, StoreId)>,
 }
 
 impl<'a> Layout<'a> {
     fn replicas(state: &'a ClusterState, pool: &'a Pool) -> Self {
         let members = pool.groups().flat_map(|group| &state.map().groups[&group].members);
         let places = members.map(|member| ((member.node, member.store), member.learner)).collect();
-        Self { state, pool, count: pool.replica_count, data_parts: 1, places }
+        let mut spare = Vec::new();
+        if pool.home.is_some() {
+            let staying = state.candidates_of(pool, &BTreeSet::new());
+            for node in staying.iter().map(|candidate| &state.map().nodes[&candidate.node]) {
+                let stores = node.data.iter().flat_map(|data| &data.stores);
+                let suited = stores.filter(|store| pool.may_use(store) && pool.media.includes(&store.media));
+                spare.extend(suited.map(|store| (node.id, store.id)));
+            }
+        }
+        Self { state, pool, count: pool.replica_count, data_parts: 1, places, spare }
     }
 
     fn fragments(state: &'a ClusterState, pool: &'a Pool) -> Option<Self> {
         let code = pool.code?;
         let keepers = pool.groups().flat_map(|group| &state.map().groups[&group].keepers);
         let places = keepers.map(|keeper| ((keeper.node, keeper.store), keeper.is_incoming)).collect();
-        Some(Self { state, pool, count: code.width(), data_parts: code.data, places })
+        Some(Self { state, pool, count: code.width(), data_parts: code.data, places, spare: Vec::new() })
     }
 
     fn part(&self, bytes: i128) -> i128 {
@@ -249,7 +260,7 @@ impl<'a> Layout<'a> {
     /// The room of each failure domain. A store whose room is unknown counts as `unknown`, or not at all.
     fn domains(&self, rooms: &Rooms, unknown: Option<i128>) -> Vec<i128> {
         let mut domains = BTreeMap::new();
-        for store in BTreeSet::from_iter(self.places.iter().map(|(store, _)| store)) {
+        for store in BTreeSet::from_iter(self.places.iter().map(|(store, _)| store).chain(&self.spare)) {
             let Some(room) = rooms.get(store).copied().or(unknown) else { continue };
             let node = &self.state.map().nodes[&store.0];
             let name = if self.pool.spread == Spread::Domains { node.failure_domain.as_str() } else { "" };
@@ -306,6 +317,18 @@ mod tests {
             code == Code::StorageFull && message.contains("49 MiB") && message.contains("n2"),
             "{message}"
         );
+    }
+
+    /// Regression: only the set of the home counted, so a move was refused beside empty stores.
+    #[test]
+    fn a_home_has_the_room_of_all_stores() {
+        let state = sample::state(4, 2);
+        let pool =
+            Pool { home: Some(NodeId(1)), ..state.map().pools.values().next().expect("it has one").clone() };
+        let layout = Layout { places: Vec::new(), ..Layout::replicas(&state, &pool) };
+        let rooms =
+            Rooms::from_iter(Layout::replicas(&state, &pool).places.iter().map(|(store, _)| (*store, 100)));
+        assert_eq!(layout.largest(&rooms), Some(200));
     }
 
     /// Regression: right after a client had filled the stores, their old reports let a move pass that could not fit.

@@ -409,7 +409,7 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
         let policies: BTreeSet<&str> = map
             .volumes
             .values()
-            .filter(|volume| volume.pool == pool.id)
+            .filter(|volume| volume.pool == pool.id && volume.snapshot_of.is_none())
             .map(|volume| volume.policy.as_str())
             .collect();
         let policies = Vec::from_iter(policies).join(", ");

@@ -9,8 +9,10 @@ use tokio::time::Instant;
 use xsan_common::config::size::Size;
 use xsan_common::rates::tenants::GRANTS_VALID_NS;
 use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::error::Refusal;
 use xsan_control_core::timing::META_SILENT_MAX;
 use xsan_control_raft::trial::Real;
+use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
@@ -142,6 +144,26 @@ impl Count {
                 NEW_STORE_BYTES.saturating_sub(self.usage.stored_bytes(volume.lineage).unwrap_or(0))
             })
             .sum()
+    }
+
+    /// Refuses the copy of a leaving volume if its tenant then has more than the quota: shared layers count twice.
+    pub fn refuse_copy(&self, state: &ClusterState, leaving: &Volume) -> Option<Refusal> {
+        let quotas = state.catalog().quotas.iter().filter(|quota| quota.used_bytes_max != 0);
+        quotas.filter(|quota| leaving.name.starts_with(&quota.prefix)).find_map(|quota| {
+            let own = state.volumes_under(&quota.prefix).filter(|one| one.lineage == leaving.lineage);
+            let all = Vec::from_iter(own);
+            let (part, rest): (Vec<&Volume>, Vec<&Volume>) = all.iter().partition(|one| one.is_leaving);
+            let [all, part, rest] = [all, part, rest].map(|own| self.of_layers(state, leaving.lineage, &own));
+            let added = (part? + rest?).saturating_sub(all?);
+            let free = quota.used_bytes_max.saturating_sub(self.used_bytes(state, &quota.prefix).0);
+            let object = format!("volume {}", leaving.name);
+            let (needed, left) = (Size(added), Size(free));
+            let message = format!(
+                "the copy of {object} needs up to {needed}, and the quota of {} leaves {left}",
+                quota.prefix
+            );
+            (added > free).then_some(Refusal { code: Code::TenantFull, object, message })
+        })
     }
 
     /// The points of a mirror belong to the operator. Beside them, no more counts than the tenant can read.

@@ -713,8 +713,16 @@ fn the_writer_of_a_crowded_home_slows_down_only_while_replicas_move() {
     assert_eq!(bytes_in_an_hour(&map), unlimited);
     add_learner(&mut map);
     assert!((capacity / 400..capacity / 100).contains(&bytes_in_an_hour(&map)));
+}
+
+/// A deleted home had left the common pool on two of four stores. A new volume then got ENOSPC at 56 %.
+#[test]
+fn a_write_to_a_full_common_pool_waits_only_while_replicas_move() {
+    let (mut map, write) = (map_with_home(), (VOLUME, GroupId::new(POOL, 0)));
     map.pools[&POOL].home = None;
-    assert_eq!(bytes_in_an_hour(&map), unlimited);
+    assert!(!Crowding::default().expects_room(&map, write, 1));
+    add_learner(&mut map);
+    assert!(Crowding::default().expects_room(&map, write, 1));
 }
 
 #[test]
