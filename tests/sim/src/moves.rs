@@ -6,7 +6,7 @@
 //!
 //! Also carries out the parts of a move that primaries send to other groups, as `volume::moves` does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
@@ -41,6 +41,8 @@ const BACKOFF: u64 = 10 * MS;
 /// Parts of moving blocks that have no result yet.
 #[derive(Default)]
 pub struct Places {
+    /// The volumes and snapshots that have ever taken part in a move.
+    movers: BTreeSet<VolumeId>,
     all: BTreeMap<u64, Place>,
     next: u64,
     /// Blocks of which clients have learned that they moved.
@@ -261,6 +263,10 @@ impl World {
 
     /// Notes the stages of moves that were committed.
     pub fn note_moves(&mut self, before: &ClusterState, command: &Command) {
+        let map = self.control.state.map();
+        self.places
+            .movers
+            .extend(map.moves.keys().flat_map(|from| map.moving_volumes(*from)).map(|one| one.id));
         let has_left = |one: &&Volume| {
             let now = self.control.state.map().volumes.get(&one.id);
             one.is_leaving && one.snapshot_of.is_none() && now.is_some_and(|now| !now.is_leaving)
@@ -324,6 +330,13 @@ impl World {
         if let Some(process) = &self.hosts[host].process
             && let Some(volume) = self.reader(&process.map, key)
         {
+            // Its clients would wait until the copy of another volume has ended.
+            let is_sent_away = self.plan.has_leaving_clones() && !self.places.movers.contains(&volume.id);
+            assert!(
+                !is_sent_away,
+                "a block of {} counts as moved, although it stays in its family",
+                volume.name
+            );
             self.places.moved += u64::from(process.moved.add(&process.map, volume, key.index, route));
         }
     }

@@ -116,5 +116,5 @@ fn finds_bugs_in_the_decisions_about_links() {
 
 #[test]
 fn finds_bugs_in_the_copy_of_a_clone() {
-    assert_found(&[Mutation::SharedLayersLeft, Mutation::FamilyFollowsMarks], 8_000_000);
+    assert_found(&[Mutation::SharedLayersLeft, Mutation::FamilyFollowsMarks], 8_000_001);
 }
