@@ -62,7 +62,7 @@ impl Subject {
             nodes::create_pool_file(&cluster, BYTES)?;
             nodes::POOL_FILE
         } else if way == Way::Six {
-            cluster.create_volume("disk", &BYTES.to_string(), NODES)?;
+            cluster.run(&format!("volume create disk --size {BYTES} --replica-count 3"))?;
             "disk"
         } else {
             let locality = if way == Way::Best { "home" } else { "any" };
