@@ -9,7 +9,7 @@ use xsan_tests::load::writer::{Work, Writer};
 
 const IOPS_MAX: f64 = 400.0;
 /// Number of clients. Each has one write in flight.
-const WRITERS: u64 = 9;
+const WRITERS: u64 = 18;
 
 /// Counts the answers to clients of these gateways in each of some seconds, after all clients have begun.
 fn rates(cluster: &Cluster, gateways: &[usize], seconds: usize) -> Vec<f64> {
@@ -37,8 +37,9 @@ mod timed {
     fn a_limit_holds_over_one_gateway_and_over_three() {
         let cluster = Cluster::start_small(3).unwrap();
         cluster.create_volume("limited", "256MiB", 3).unwrap();
-        let limit = ["volume", "qos", "limited", "--iops-max", "400", "--rate-max", "100MB/s"];
-        let shown = cluster.cli_json(&limit).unwrap();
+        // With the burst, clients make up for stalls of the host. The smallest one covers only 50 ms.
+        let limit = "volume qos limited --iops-max 400 --iops-burst 100 --rate-max 100MB/s";
+        let shown = cluster.cli_json(&Vec::from_iter(limit.split(' '))).unwrap();
         assert_eq!(shown["limits"]["iops_max"], 400);
         assert_eq!(shown["limits"]["bytes_per_second_max"], 100_000_000);
         // Idle clients on other nodes take nothing of the limit.
@@ -48,7 +49,7 @@ mod timed {
             println!("{gateways:?}: {rates:.0?} operations/s");
             let mean = rates.iter().sum::<f64>() / rates.len() as f64;
             assert!(mean <= IOPS_MAX * 1.08, "{gateways:?} exceed the limit");
-            // Clients cannot make up for a stall of the host, so the lower bound is one for the median.
+            // Clients cannot make up for a long stall, so the lower bound is one for the median.
             rates.sort_by(f64::total_cmp);
             assert!(rates[rates.len() / 2] >= IOPS_MAX * 0.95, "{gateways:?} do not reach the limit");
         }
