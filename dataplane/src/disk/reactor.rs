@@ -248,10 +248,13 @@ impl Reactor {
         has_staged || !state.round_wakers.is_empty() || state.needs_system_call()
     }
 
-    /// Wakes the tasks that have a result. Call it inside the runtime.
-    pub(super) fn wake_tasks(&self) {
+    /// Wakes the tasks that have a result, and returns whether there were any. Call it inside the runtime.
+    pub(super) fn wake_tasks(&self) -> bool {
+        let to_wake = &mut self.0.borrow_mut().to_wake;
+        let has_any = !to_wake.is_empty();
         // A waker only queues its task.
-        self.0.borrow_mut().to_wake.drain(..).for_each(Waker::wake);
+        to_wake.drain(..).for_each(Waker::wake);
+        has_any
     }
 
     /// Wakes this task when the reactor gets work.

@@ -19,6 +19,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -92,7 +93,7 @@ impl Runtime {
         Ok(Self { monoio: monoio.into(), rings: Some(rings) })
     }
 
-    /// Runs the tasks until `main` ends. `main` is polled often without a cause, so it should only wait for a task.
+    /// Runs the tasks until `main` ends.
     ///
     /// # Panics
     /// A ring is broken. That ends this process, and the replicas on other nodes continue.
@@ -102,29 +103,35 @@ impl Runtime {
         };
         let (mut main, relay) = (pin!(main), Arc::new(Relay::default()));
         let waker = Waker::from(Arc::clone(&relay));
-        let mut poll_main = || main.as_mut().poll(&mut Context::from_waker(&waker));
+        waker.wake_by_ref();
+        let mut poll_main = || {
+            if !relay.is_woken.swap(false, Ordering::AcqRel) {
+                return Poll::Pending;
+            }
+            POLLS.set(POLLS.get() + 1);
+            main.as_mut().poll(&mut Context::from_waker(&waker))
+        };
         let _current = Current::set(reactor);
         let mut has_completions = pin!(completions.readable(false));
         let mut period = Period::default();
         loop {
-            // A pass may end by waking a task. So only a second one without a poll shows that none can run.
-            let mut quiet_passes = 0;
+            let mut is_idle = false;
             for _ in 0..PASSES_MAX {
-                let polls = POLLS.get();
+                let (polls, mut has_woken) = (POLLS.get(), false);
                 // monoio runs the queued tasks, then this one, and returns without a system call.
                 let pass = poll_fn(|_| {
-                    reactor.wake_tasks();
+                    has_woken = reactor.wake_tasks();
                     Poll::Ready(poll_main())
                 });
                 if let Poll::Ready(output) = self.monoio.block_on(pass) {
                     return output;
                 }
-                quiet_passes = if POLLS.get() == polls { quiet_passes + 1 } else { 0 };
-                if quiet_passes == 2 {
+                // Each poll may have woken a task. So only a pass without one shows that none can run.
+                is_idle = POLLS.get() == polls && !has_woken;
+                if is_idle {
                     break;
                 }
             }
-            let is_idle = quiet_passes == 2;
             if period.needs_look(os::boottime_ns()) {
                 if !is_idle {
                     reactor.enter(false).expect("io_uring accepts submissions");
@@ -163,16 +170,20 @@ impl Runtime {
 
 /// The one waker of `main`. Each call of monoio has a waker of its own, but its timers keep the first that they get.
 #[derive(Default)]
-struct Relay(Mutex<Option<Waker>>);
+struct Relay {
+    sleeper: Mutex<Option<Waker>>,
+    is_woken: AtomicBool,
+}
 
 impl Relay {
     fn replace(&self, waker: Option<Waker>) -> Option<Waker> {
-        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), waker)
+        std::mem::replace(&mut self.sleeper.lock().unwrap_or_else(PoisonError::into_inner), waker)
     }
 }
 
 impl Wake for Relay {
     fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::Release);
         if let Some(waker) = self.replace(None) {
             waker.wake();
         }

@@ -325,6 +325,9 @@ impl Driver {
 
     /// Passes the stores' events to replication until no store has another one.
     fn take_events(&mut self, now_ns: u64, out: &mut Vec<Output>) {
+        if !self.stores.0.values().any(Store::has_events) {
+            return;
+        }
         let mut events = std::mem::take(&mut self.events);
         let mut next = self.stores.0.keys().next().copied();
         while let Some(id) = next {

@@ -306,6 +306,10 @@ impl Store {
         !self.failed && (is_busy || has_changes || retries_relog || has_upkeep || !self.ahead.is_empty())
     }
 
+    pub const fn has_events(&self) -> bool {
+        !self.events.is_empty()
+    }
+
     pub fn take_events(&mut self, out: &mut Vec<StoreEvent>) {
         if out.is_empty() { std::mem::swap(out, &mut self.events) } else { out.append(&mut self.events) }
     }
