@@ -3,6 +3,7 @@
 //! Run by `planner` when no other change is due.
 
 use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::GroupId;
 use xsan_formats::map::{Group, Member, Pool};
 use xsan_formats::placement::Replica;
 
@@ -61,6 +62,14 @@ pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
         .filter_map(|(_, group)| move_primary(view, group));
     changes.extend(primaries.take(PRIMARIES_PER_STEP));
     changes
+}
+
+/// Begins the moves of those `groups` that are healthy themselves.
+pub fn move_urgently(view: &View<'_>, groups: &[GroupId]) -> Vec<GroupChange> {
+    let map = view.state.map();
+    let known = groups.iter().filter_map(|id| Some((map.pools.get(&id.pool())?, map.groups.get(id)?)));
+    let healthy = known.filter(|(pool, group)| matches!(condition(view, pool, group), Condition::Healthy));
+    healthy.filter_map(|(_, group)| move_replica(view, group)).collect()
 }
 
 enum Condition {

@@ -13,7 +13,7 @@ use xsan_formats::ids::{GroupId, MapVersion, NodeId};
 use xsan_formats::map::{Member, Pool};
 use xsan_formats::placement::{Candidate, place_what_fits};
 
-use super::balance::balance;
+use super::balance::{balance, move_urgently};
 use super::decide::decide;
 use super::maintenance::apply_operator_requests;
 use super::reach::Reach;
@@ -130,6 +130,9 @@ impl Planner {
         changes.extend(apply_operator_requests(&view, &changes));
         if changes.is_empty() {
             changes = balance(&view, &mut self.memory);
+        }
+        if changes.is_empty() {
+            changes = move_urgently(&view, self.space.urgent_moves());
         }
         let (plans, may_balance) = (self.space.keeper_plans(), self.memory.balanced_at == now);
         self.keeper_changes = keepers::decide(&view, plans, proposals, &changes, may_balance);

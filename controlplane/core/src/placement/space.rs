@@ -26,8 +26,8 @@
 //! - A leaving store gets no replica, except a missing one of which it has most. A plain store gets none from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
 //! - No store gets more than `STORE_GROUPS_MAX` groups, or `STORE_HOME_GROUPS_MAX` with a home.
-//! - Nothing moves for balance while a replica is missing that a store has room for.
-//! - Nothing moves for balance before every node has reported its space.
+//! - Nothing moves for balance while a replica is missing that a store has room for, or before every node has reported its space.
+//!   Exception: a complete group with a home leaves a crowded store.
 //!
 //! Limits
 //! - A group whose policy names a kind of device uses others while there are too few of these, or they are full.
@@ -105,8 +105,7 @@ pub struct SpacePlanner {
     last_places: HashMap<GroupId, LastPlaces>,
     /// When each node began to be up without a report of its space.
     silent_since: BTreeMap<NodeId, BootTime>,
-    /// Whether replicas are being moved for balance.
-    is_balancing: bool,
+    moves: moves::Moves,
     keepers: KeeperPlanner,
     seen: Option<LastInput>,
 }
@@ -176,6 +175,11 @@ impl SpacePlanner {
         self.shortage
     }
 
+    /// The groups that should move a replica even while others are degraded.
+    pub fn urgent_moves(&self) -> &[GroupId] {
+        &self.moves.urgent
+    }
+
     /// The groups that should get other keepers now.
     pub fn keeper_plans(&self) -> &[KeeperPlan] {
         &self.keepers.plans
@@ -215,7 +219,7 @@ impl SpacePlanner {
         self.shortage = replace_missing(&mut layout);
         move_waiting_copies(&mut layout);
         self.keepers.finish(&mut layout, input, keepers, &mut self.shortage);
-        self.is_balancing = moves::balance(&mut layout, self.is_balancing, self.keepers.is_balancing);
+        self.moves = moves::balance(&mut layout, self.moves.is_balancing, self.keepers.is_balancing);
         self.remember(&layout);
         self.targets = primaries::targets(&layout, input);
         self.seen = Some(seen);

@@ -1,5 +1,5 @@
 //! Moves replicas to the devices and the home that they should be on, and from full stores to emptier ones.
-//! No group of the layout waits for a replica.
+//! While a node is down or a replica is missing, only the replicas of homes move, and only off crowded stores.
 //!
 //! Invariants
 //! - A move for balance leaves its target no fuller than its source, so moves cannot go in circles.
@@ -10,10 +10,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use xsan_formats::ids::NodeId;
+use xsan_formats::ids::{GroupId, NodeId};
 use xsan_formats::policy::Media;
 
-use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState};
+use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState, home_fill_percents};
 use crate::placement::balance::{MOVES_MAX, moves_max};
 
 /// How far a store's fill may be from the mean before a replica moves, in percent of the mean.
@@ -37,14 +37,21 @@ struct Move {
     to: usize,
 }
 
-/// Plans moves as long as one improves the balance. Returns whether any replica is moving.
+/// The outcome of a plan of moves.
+#[derive(Debug, Default)]
+pub struct Moves {
+    /// Whether replicas are being moved for balance.
+    pub is_balancing: bool,
+    /// The groups whose moves cannot wait until the cluster is healthy.
+    pub urgent: Vec<GroupId>,
+}
+
+/// Plans moves as long as one improves the balance.
 ///
 /// `keepers_move`: the capacity that is left for replicas still changes, so they do not move by fill yet.
-pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) -> bool {
+pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) -> Moves {
     let moving = layout.groups.iter().filter(|group| is_moving(layout, group)).count();
-    if !is_healthy(layout) {
-        return is_balancing && moving > 0;
-    }
+    let (is_healthy, mut urgent) = (is_healthy(layout), Vec::new());
     let mut slack = if is_balancing { END } else { BEGIN };
     let mut planned = moving;
     let mut nodes = BTreeSet::new();
@@ -54,12 +61,16 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) 
     places.filter(|place| place.state == ReplicaState::Learner).for_each(|place| arriving[place.store] += 1);
     let limit = moves_max(BTreeSet::from_iter(layout.stores.iter().map(|store| store.replica.node)).len());
     while planned < limit
-        && let Some(next) = off_leaving_store(layout)
-            .or_else(|| misplaced(layout, &nodes))
-            .or_else(|| homeward(layout))
-            .or_else(|| if keepers_move { None } else { next_move(layout, slack, &nodes) })
+        && let Some(next) = match is_healthy {
+            true => off_leaving_store(layout)
+                .or_else(|| misplaced(layout, &nodes))
+                .or_else(|| homeward(layout))
+                .or_else(|| if keepers_move { None } else { next_move(layout, slack, &nodes) }),
+            false => off_crowded_store(layout),
+        }
         && arriving[next.to] < MOVES_MAX
     {
+        urgent.extend((!is_healthy).then_some(layout.groups[next.group].id));
         arriving[next.to] += 1;
         let from = layout.take(next.group, next.place).store;
         layout.put(next.group, Place { store: next.to, state: ReplicaState::Planned });
@@ -69,7 +80,7 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) 
         }
         (planned, slack) = (planned + 1, END);
     }
-    planned > 0
+    Moves { is_balancing: if is_healthy { planned > 0 } else { is_balancing && moving > 0 }, urgent }
 }
 
 /// Whether the group has all its replicas, and a learner that replaces one of them.
@@ -122,6 +133,43 @@ fn off_leaving_store(layout: &Layout<'_>) -> Option<Move> {
             )
         };
         let to = (0..layout.stores.len()).filter(able).min_by_key(rank)?;
+        Some(Move { group: index, place, to })
+    })
+}
+
+/// Finds the largest replica of a complete group with a home on a crowded store, and a store of another node for it.
+///
+/// A home has few stores. Without this move, its guests would fill them while any node of the cluster is down.
+fn off_crowded_store(layout: &Layout<'_>) -> Option<Move> {
+    let (taken_percent, kept_percent) = home_fill_percents(layout.fill_limit_percent);
+    let is_open = |store: usize| layout.stores[store].access == Access::Open;
+    let may_move = |group: &Group| {
+        let acts = |place: &Place| {
+            place.state == ReplicaState::Acting && layout.stores[place.store].access <= Access::Reluctant
+        };
+        group.home.is_some() && group.places.len() == group.replica_count && group.places.iter().all(acts)
+    };
+    let mut crowded = Vec::new();
+    for (index, group) in layout.groups.iter().enumerate().filter(|(_, group)| may_move(group)) {
+        let places =
+            group.places.iter().enumerate().filter(|(_, at)| layout.stays_above(at.store, kept_percent));
+        crowded.extend(places.map(|(place, _)| (Reverse(group.bytes), index, place)));
+    }
+    crowded.sort_unstable();
+    let roomy = (0..layout.stores.len()).filter(|to| is_open(*to) && layout.has_room(*to, 1, taken_percent));
+    let roomy = Vec::from_iter(roomy);
+    crowded.into_iter().take_while(|(Reverse(bytes), ..)| *bytes > Some(0)).find_map(|(_, index, place)| {
+        let group = &layout.groups[index];
+        let able = |to: &usize| {
+            layout.stores[*to].replica.node != layout.stores[group.places[place].store].replica.node
+                && layout.suits(group, *to)
+                && layout.is_free(group, *to, Some(place))
+                && layout.has_room(*to, layout.missing(group, *to), taken_percent)
+                && layout.takes(group, *to)
+        };
+        let joinable = layout.joinable(group, Some(place));
+        let rank = |to: &usize| (!joinable.contains(to), layout.fill(*to, layout.load(*to)), *to);
+        let to = roomy.iter().copied().filter(able).min_by_key(rank)?;
         Some(Move { group: index, place, to })
     })
 }

@@ -123,3 +123,24 @@ fn a_full_home_gives_up_some_groups_and_gets_them_back() {
     fleet.pass(2 * MINUTE);
     assert_eq!(fleet.led_at_home(HOME), ALL);
 }
+
+/// While any node was down, no replica moved. So a guest got ENOSPC beside empty stores.
+#[test]
+fn a_crowded_home_gives_up_groups_while_another_node_is_down() {
+    let mut fleet = Fleet::new(FeatureLevel::HOME_SETS, 8, 3);
+    fleet.add_home(HOME);
+    fleet.fill_home(HOME, CAPACITY * 60 / 100);
+    fleet.pass(2 * MINUTE);
+    let (&(other, _), _) = fleet.fills().iter().min_by_key(|(_, fill)| **fill).expect("there are stores");
+    fleet.set_maintenance(other, true);
+    fleet.stop(other);
+    fleet.pass(MINUTE);
+    let copies = fleet.copies();
+    fleet.fill_home(HOME, CAPACITY * 80 / 100);
+    fleet.pass(MINUTE);
+    assert_eq!(fleet.copies(), copies, "nothing moves for balance");
+    fleet.fill_home(HOME, CAPACITY * 96 / 100);
+    fleet.pass(2 * MINUTE);
+    assert!(fleet.degraded() > 0 && fleet.learners() == 0);
+    assert_eq!((fleet.led_at_home(HOME), fleet.fullest()), (28, 84), "{:?}", fleet.fills());
+}
