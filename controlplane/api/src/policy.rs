@@ -241,8 +241,8 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
         }
         if usage.stored_bytes(Lineage(0)).is_some() {
             let stored = |lineage| usage.stored(lineage).unwrap_or_default();
-            let held = |lineage, layer| usage.held_bytes(lineage, layer).unwrap_or(0);
-            let refusal = refuse_too_large(&survey, &after, stored, held);
+            let moving = |lineage| usage.moving(after.map(), lineage).unwrap_or_default();
+            let refusal = refuse_too_large(&survey, &after, stored, moving);
             return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
         }
         tokio::time::sleep(COUNT_AGAIN).await;
@@ -269,13 +269,16 @@ pub async fn plan_moves(
     let survey = Survey::of_serving(context).await;
     let (map, mut moving) = (after.map(), BTreeMap::<_, Vec<&Volume>>::new());
     for (lineage, one) in map.moves.iter().filter(|(lineage, _)| !before.map().moves.contains_key(*lineage)) {
-        for volume in before.map().volumes.of_lineage(*lineage) {
+        let moves = |volume: &&Volume| one.marks.is_none() || map.volumes[&volume.id].is_leaving;
+        for volume in before.map().volumes.of_lineage(*lineage).filter(moves) {
             moving.entry((volume.pool, one.pool)).or_default().push(volume);
         }
     }
     let usage = if moving.is_empty() { Usage::default() } else { Usage::count(context).await };
     let plans = moving.iter().map(|((from, to), volumes)| {
-        plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes, |lineage| usage.stored(lineage))
+        plan(&survey, &after, (&map.pools[from], &map.pools[to]), volumes, |lineage| {
+            usage.moving(map, lineage)
+        })
     });
     Ok((reply, plans.collect()))
 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use xsan_control_core::schedule::is_scheduled_name;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{
-    CloneSnapshot, Command, DeleteVolume, Flatten, LeaveFamily, NewSnapshots, RollBack,
+    CloneSnapshot, Command, DeleteVolume, Flatten, LeaveFamily, NewSnapshots, Reply, RollBack,
 };
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::uses::Intent;
@@ -26,6 +26,7 @@ use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::quotas::Count;
 use crate::observe::usage::Usage;
+use crate::policy::{check_fit, plan_moves};
 
 /// How long to wait for the end of a request for snapshots. The leader ends it earlier, unless it fails.
 const END_WAIT: Duration = Duration::from_secs(20);
@@ -258,10 +259,9 @@ pub async fn clone(
 async fn separate(
     context: &Context,
     request: proto::SeparateVolumeRequest,
-) -> Result<proto::Volume, ApiError> {
+) -> Result<proto::SeparateVolumeReply, ApiError> {
     let volume = context.volume_id(&request.name).await?;
     let command = Command::LeaveFamily(LeaveFamily { volume: volume.0, policy: request.policy });
-    crate::policy::check_fit(context, &command).await?;
     let before = context.handle.state();
     let was_leaving = before.map().volumes.get(&volume).is_some_and(|volume| volume.is_leaving);
     if !was_leaving && !before.catalog().quotas.is_empty() {
@@ -273,7 +273,17 @@ async fn separate(
             return Err(ApiError::Refused(refusal));
         }
     }
-    context.propose_volume(command).await
+    if !context.handle.is_trial() {
+        check_fit(context, &command).await?;
+        return Ok(proto::SeparateVolumeReply {
+            volume: Some(context.propose_volume(command).await?),
+            moves: None,
+        });
+    }
+    let (Reply::Volume(volume), mut moves) = plan_moves(context, &before, &command).await? else {
+        return Err(ApiError::Unexpected);
+    };
+    Ok(proto::SeparateVolumeReply { volume: Some(proto::Volume::from(&*volume)), moves: moves.pop() })
 }
 
 pub async fn flatten(context: &Context, name: &str) -> Result<proto::Volume, ApiError> {

@@ -109,7 +109,8 @@ cluster! {
         sdk[flatten_volume(name: &str) -> Volume];
     /// Flattens a clone, and begins to copy the data that it shares with others. An empty `policy` keeps the present one.
     SeparateVolume: Operator changes Repeatable, needs LEAVING_CLONES "clones can leave their family",
-        sdk[separate_volume(name: &str, policy: &str) -> Volume];
+        plans[dry_run],
+        sdk[separate_volume(request) -> SeparateVolumeReply];
     /// Makes a volume the parent of a libvirt pool. Its size limits all files together. An empty `pool` ends that.
     ServePool: Operator changes Repeatable, needs POLICIES "libvirt pools can be created",
         sdk[serve_pool(volume: &str, pool: &str) -> Volume];

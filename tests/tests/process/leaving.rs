@@ -67,6 +67,14 @@ fn a_clone_gets_its_own_policy_and_home_beside_writers_and_a_kill() {
     refusal("volume flatten b --copy").refused_with(&[Code::TenantFull], &["16 MiB"]).unwrap();
     run("quota set b --used 1GiB");
 
+    let plan =
+        cluster.cli_json(&["volume", "flatten", "a", "--copy", "--policy", "gold", "--dry-run"]).unwrap();
+    assert_eq!(plan["moves"]["volumes"], serde_json::json!(["a", "a@before"]), "{plan}");
+    let bytes_max = plan["moves"]["bytes_max"].as_u64().unwrap() as usize;
+    assert!((3 * FILLED..3 * (FILLED + (2 << 20))).contains(&bytes_max), "{plan}");
+    assert!(run("volume flatten a --copy --policy gold --dry-run").contains("3 replicas on any devices"));
+    assert!(cluster.control().map().unwrap().moves.is_empty());
+
     assert!(run("volume flatten a --copy --policy gold").contains("being copied out of its family"));
     a.work();
     run("snapshot create a@during");

@@ -8,7 +8,7 @@ use xsan_client::view::volume::{InfoView, list_json};
 use xsan_client::{ControlClient, once_closed};
 use xsan_common::config::size::Size;
 use xsan_common::logging::output::note;
-use xsan_protocol::proto::{ResizeVolumeRequest, SetVolumePolicyRequest, Volume};
+use xsan_protocol::proto::{ResizeVolumeRequest, SeparateVolumeRequest, SetVolumePolicyRequest, Volume};
 use xsan_transfer::VolumeProperties;
 use xsan_transfer::diff::{ExportOptions, ImportOptions};
 
@@ -161,7 +161,7 @@ pub enum VolumeCommand {
     },
     /// Detach a clone from its snapshot, which can then be deleted
     #[command(after_help = "Examples:\n  xsan-cli volume flatten web-7\n  \
-        xsan-cli volume flatten web-7 --copy --policy gold\n\n\
+        xsan-cli volume flatten web-7 --copy --policy gold --dry-run\n  xsan-cli volume flatten web-7 --copy --policy gold\n\n\
         Without --copy, no data is copied. So the clone moves to other devices only together with its origin.\n\
         The copy runs while clients use the volume. xsan-cli task list shows it. It cannot be cancelled.")]
     Flatten {
@@ -173,6 +173,9 @@ pub enum VolumeCommand {
         /// The policy of the copy. Default: that of the volume
         #[arg(long, requires = "copy", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         policy: Option<String>,
+        /// Change nothing. Only show what would be copied, and where to
+        #[arg(long, requires = "copy")]
+        dry_run: bool,
     },
     /// Show which parts of a volume or snapshot may be unreadable, because replicas or fragments are down or damaged
     #[command(after_help = "Example:\n  xsan-cli volume missing vm-1\n\n\
@@ -372,11 +375,9 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
-        VolumeCommand::Flatten { name, copy: true, policy } => {
-            let volume = client.separate_volume(name.get(), &policy.unwrap_or_default()).await;
-            let volume = volume.about("volume", name.get())?;
-            let done = if volume.is_leaving { "is being copied out of its family" } else { "has no family" };
-            Ok(describe_changed(client, &volume, as_json, done).await)
+        VolumeCommand::Flatten { name, copy: true, policy, dry_run } => {
+            let (name, policy) = (name.get().to_owned(), policy.unwrap_or_default());
+            set::separate(client, SeparateVolumeRequest { name, policy, dry_run }, as_json).await
         }
         VolumeCommand::Flatten { name, .. } => {
             let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;

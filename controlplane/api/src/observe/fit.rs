@@ -11,7 +11,7 @@ use xsan_common::config::size::{Amount, Size};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::{BlockIndex, Layer, Lineage, NodeId, StoreId, VolumeId};
+use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
@@ -30,12 +30,12 @@ type Rooms = BTreeMap<(NodeId, StoreId), i128>;
 
 /// Returns the refusal of the first new move in `after` that does not fit.
 ///
-/// `stored` returns the data of a lineage, and `held` the bytes of one of its layers.
+/// `stored` returns the data of a lineage, and `moving` the part of it that its move carries.
 pub fn refuse_too_large(
     survey: &Survey,
     after: &ClusterState,
     stored: impl Fn(Lineage) -> Stored,
-    held: impl Fn(Lineage, Layer) -> u64,
+    moving: impl Fn(Lineage) -> Stored,
 ) -> Option<Refusal> {
     let (map, limit) = (after.map(), after.settings().fill_limit_percent);
     let mut rooms = rooms(survey, &stored);
@@ -46,14 +46,8 @@ pub fn refuse_too_large(
         let Some(volume) = first_moving(after, lineage) else { continue };
         let (from, to) = (&map.pools[&volume.pool], &map.pools[&after.destination(volume)]);
         // A clone that leaves its family frees nothing before its copy is complete.
-        let (bytes, freed) = match volume.is_leaving {
-            true => (
-                map.leaving_layers(lineage).keys().map(|layer| held(lineage, *layer)).sum(),
-                Stored::default(),
-            ),
-            false => (stored(lineage).bytes(), stored(lineage)),
-        };
-        let bytes = i128::from(bytes);
+        let freed = if volume.is_leaving { Stored::default() } else { stored(lineage) };
+        let bytes = i128::from(moving(lineage).bytes());
         let (replicas, fragments) = (Layout::replicas(after, to), Layout::fragments(after, to));
         let mut cold_rooms = rooms_for_fragments(&replicas, &rooms);
         release(after, from, freed, 1, &mut cold_rooms);

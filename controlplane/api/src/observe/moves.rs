@@ -104,16 +104,18 @@ pub fn plan(
         spaces.map(|space| space.capacity_bytes.saturating_sub(space.used_bytes)).sum()
     };
     let rate = at_rate(survey);
+    // The family of a leaving clone keeps most of the data, and its pool has more than the clone reads.
+    let is_copy = volumes.iter().any(|volume| after.map().volumes[&volume.id].is_leaving);
     proto::MovePlan {
         from: describe(after, from),
         to: match misplaced(survey, after, to) {
             [0, 0] => describe(after, to),
             _ => format!("{}; other devices stand in, because too few nodes have these", describe(after, to)),
         },
-        bytes_max: match from.code.or(to.code) {
-            // The reports of replicas leave out cold data.
-            Some(_) => raw_bytes_peak.unwrap_or(replicated(size)),
-            None => replicated(of_pool.min(size)),
+        // The reports of replicas leave out cold data.
+        bytes_max: match is_copy || from.code.or(to.code).is_some() {
+            true => raw_bytes_peak.unwrap_or(replicated(size)),
+            false => replicated(of_pool.min(size)),
         },
         bytes_per_second: rate.bytes_per_second,
         rate_is_measured: rate.rate_is_measured,
@@ -122,7 +124,7 @@ pub fn plan(
         volumes: volumes.iter().map(|volume| volume_label(&volume.name)).collect(),
         replicas_before: u32::from(from.replica_count),
         replicas_after: u32::from(to.replica_count),
-        raw_bytes_before: sum(&|data, _| data.raw_bytes(from)),
+        raw_bytes_before: sum(&|data, _| data.raw_bytes(from)).filter(|_| !is_copy),
         raw_bytes_after: sum(&|data, cools| {
             let data = if cools { Stored::cold(data.bytes()) } else { Stored::hot(data.bytes()) };
             data.raw_bytes(to)

@@ -12,7 +12,7 @@ use xsan_common::config::size::Size;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_protocol::ids::{Layer, Lineage, NodeId};
-use xsan_protocol::map::{Pool, Volume};
+use xsan_protocol::map::{ClusterMap, Pool, Volume};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto;
 
@@ -156,6 +156,15 @@ impl Usage {
     pub fn stored(&self, lineage: Lineage) -> Option<Stored> {
         let cold_bytes = self.0.as_ref()?.cold_bytes.get(&lineage.0).copied().unwrap_or_default();
         Some(Stored { hot_bytes: self.stored_bytes(lineage)?.saturating_sub(cold_bytes), cold_bytes })
+    }
+
+    /// The data that the move of a lineage in `map` carries. For a clone that leaves its family, that is all data of its layers.
+    pub fn moving(&self, map: &ClusterMap, lineage: Lineage) -> Option<Stored> {
+        if map.moves.get(&lineage).is_none_or(|one| one.marks.is_none()) {
+            return self.stored(lineage);
+        }
+        let layers = map.leaving_layers(lineage);
+        layers.keys().map(|layer| self.held_bytes(lineage, *layer)).sum::<Option<u64>>().map(Stored::hot)
     }
 
     /// The capacity that compression saves in one replica of a lineage.

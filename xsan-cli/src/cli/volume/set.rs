@@ -1,11 +1,11 @@
-//! `xsan-cli volume set --policy`: its dry run, its question about snapshots, and the change.
+//! `xsan-cli volume set --policy` and `volume flatten --copy`: their dry runs, the question about snapshots, and the change.
 
 use xsan_client::view::json;
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::volume::{InfoView, PlanView};
 use xsan_client::{ControlClient, once_closed};
 use xsan_common::logging::output::note;
-use xsan_protocol::proto::SetVolumePolicyRequest;
+use xsan_protocol::proto::{SeparateVolumeRequest, SetVolumePolicyRequest};
 
 use super::{describe_changed, show};
 use crate::cli::dry_run;
@@ -86,4 +86,25 @@ pub async fn change(
         }
     };
     Ok(json(RescheduledView::of(view, &reply.snapshots)))
+}
+
+/// Copies a clone out of its family, or shows what that would do.
+pub async fn separate(
+    client: &ControlClient,
+    request: SeparateVolumeRequest,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let (name, is_dry_run) = (&request.name.clone(), request.dry_run);
+    let reply = client.separate_volume(request).await.about("volume", name)?;
+    let volume = reply.volume.unwrap_or_default();
+    if !is_dry_run {
+        let done = if volume.is_leaving { "is being copied out of its family" } else { "has no family" };
+        return Ok(describe_changed(client, &volume, as_json, done).await);
+    }
+    if as_json {
+        return Ok(json(PlanView::of(&volume, reply.moves.as_ref())));
+    }
+    let before = client.get_volume(name).await.about("volume", name)?;
+    let facts = [&show::with_marked_label(&before), &volume].map(show::volume_facts);
+    Ok(dry_run::describe(&format!("volume {name}"), facts, reply.moves.as_slice()))
 }

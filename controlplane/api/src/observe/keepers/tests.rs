@@ -220,7 +220,8 @@ fn a_forced_removal_names_the_cold_data_that_it_loses() {
 fn cold_data_must_fit_as_replicas_only_if_it_never_cools_again() {
     let state = coded(6, 4, 2);
     let fits = |after: &ClusterState, gib: u64| {
-        fit::refuse_too_large(&survey(&state, &[]), after, |_| Stored::cold(gib * GIB), |_, _| 0).is_none()
+        let stored = |_| Stored::cold(gib * GIB);
+        fit::refuse_too_large(&survey(&state, &[]), after, stored, stored).is_none()
     };
     let (plain, wider) = (moved(&state, 0, 0), moved(&state, 2, 2));
     assert_eq!([fits(&plain, 160), fits(&plain, 200)], [true, false]);
@@ -362,7 +363,7 @@ fn fragments_may_use_what_their_move_frees_on_full_disks() {
         }
         let data = Stored { hot_bytes: hot_gib * GIB, cold_bytes: 30 * GIB };
         let stored = |lineage| if lineage == moving { data } else { Stored::default() };
-        fit::refuse_too_large(&survey, &after, stored, |_, _| 0).is_none()
+        fit::refuse_too_large(&survey, &after, stored, stored).is_none()
     };
     assert_eq!([fits(3, 80), fits(20, 80), fits(3, 90)], [true, false, false]);
 }
