@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use xsan_tests::cluster::node::{NodeOptions, Security, binary_directory};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::guests::pool::Host;
@@ -101,13 +101,29 @@ impl Subject {
         Ok((outcome.read.operations + outcome.write.operations) as f64)
     }
 
-    /// So far: µs of CPU time of the shards and of xsan-pool, allocations, copied bytes, and sends.
-    fn costs(&self) -> Result<[f64; 5]> {
+    /// So far: µs of CPU time of the shards and of xsan-pool, allocations, copied bytes, sends, and TCP segments.
+    fn costs(&self) -> Result<[f64; 6]> {
         let count = |name| anyhow::Ok(self.cluster.control().counter(name)? as f64);
         let pool = self.pool.as_ref().map(|pool| process::usage(pool.worker()?.pid)).transpose()?;
         let pool_us = pool.map_or(0.0, |usage| usage.cpu.as_secs_f64() * 1e6);
-        Ok([count("cpu_us")?, pool_us, count("allocations")?, count("copied_bytes")?, count("sends")?])
+        Ok([
+            count("cpu_us")?,
+            pool_us,
+            count("allocations")?,
+            count("copied_bytes")?,
+            count("sends")?,
+            segments()?,
+        ])
     }
+}
+
+/// The TCP segments that this host has sent, with acknowledgements and those of other programs.
+fn segments() -> Result<f64> {
+    let text = std::fs::read_to_string("/proc/net/snmp")?;
+    let mut lines = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
+    let mut columns =
+        lines.next().zip(lines.next()).into_iter().flat_map(|(names, values)| names.zip(values));
+    Ok(columns.find(|(name, _)| *name == "OutSegs").context("/proc/net/snmp has no OutSegs")?.1.parse()?)
 }
 
 fn programs(others: Option<&Path>) -> Vec<(&'static str, PathBuf)> {
@@ -127,14 +143,14 @@ pub fn run(way: Way, others: Option<&Path>) -> Result<()> {
     };
     for load in loads {
         println!(
-            "\n{way:?}, {}: requests/s; for each, CPU µs of shards and of xsan-pool, allocations, copies, sends",
+            "\n{way:?}, {}: requests/s; for each, CPU µs of shards and of xsan-pool, allocations, copies, sends, TCP segments",
             load.0
         );
         let measured = in_turns(5, &subjects, |subject| {
             let (before, count, after) = (subject.costs()?, subject.run(load, RUNTIME)?, subject.costs()?);
-            let [a, b, c, copied_bytes, e] =
+            let [a, b, c, copied_bytes, e, f] =
                 std::array::from_fn(|index| (after[index] - before[index]) / count);
-            Ok([count / RUNTIME.as_secs_f64(), a, b, c, copied_bytes / load.2 as f64, e])
+            Ok([count / RUNTIME.as_secs_f64(), a, b, c, copied_bytes / load.2 as f64, e, f])
         })?;
         Figure::print(programs.iter().map(|(name, _)| *name), &measured);
     }
