@@ -103,6 +103,7 @@ pub fn describe_ports(ports: &[&PortState]) -> String {
 pub fn describe_wait(wait: &WaitingRequest, node: &str) -> String {
     let (seconds, group) = (wait.waited_ms / 1000, GroupId(wait.group));
     let what = match (wait.store, wait.node, wait.group) {
+        _ if wait.is_slowed => format!("replicas to leave the nearly full stores of group {group}"),
         (0, 0, 0) => "a lease of this node".to_owned(),
         (0, 0, _) => format!("a primary of group {group}"),
         (0, ..) => format!("{node}, the primary of group {group}"),

@@ -11,6 +11,7 @@ use xsan_control_core::state::command::{Command, MoveHome};
 use xsan_protocol::ids::Lineage;
 use xsan_protocol::map::Access;
 
+use super::attachments::Attachments;
 use super::server::LinkServer;
 
 /// A count can delay an open by a second, so older volumes wait for `home_delay` instead.
@@ -23,13 +24,18 @@ pub type IsEmpty = Arc<dyn Fn(Lineage) -> BoxFuture<'static, bool> + Send + Sync
 
 impl LinkServer {
     /// Returns the command that makes this node the home of a volume, after the volume is attached here.
-    pub(super) async fn maybe_take_home(&self, name: &str, is_local: bool) -> Option<MoveHome> {
+    pub(super) async fn maybe_take_home(
+        &self,
+        name: &str,
+        is_local: bool,
+        attachments: &Attachments,
+    ) -> Option<MoveHome> {
         let (state, node) = (self.handle.state(), self.handle.node());
         let volume = state.map().volume_named(name)?;
         let home = state.map().pools.get(&volume.pool)?.home;
         let is_due = home.map_or(is_local && state.wants_home(volume), |home| home != node)
             && volume.access != Access::Shared
-            && !volume.attached_nodes.contains(&node)
+            && !attachments.is_open(volume.id)
             && state.map().volumes.of_lineage(volume.lineage).count() == 1
             && xsan_control_raft::clock::unix_ms() < volume.created_unix_ms.saturating_add(NEW_FOR_MS);
         let command = MoveHome { lineage: volume.lineage.0, home: node.0 };

@@ -149,7 +149,7 @@ impl LinkServer {
                 self.guests.admit(self.handle.for_real().await, id, &opener).await?;
             }
             let client = self.client_of(&open, &opener, self.owner(&open.owner)).await;
-            let move_home = self.maybe_take_home(&open.name, open.is_local()).await;
+            let move_home = self.maybe_take_home(&open.name, open.is_local(), attachments).await;
             let mut volume = self.attach(&open, client.as_ref(), incarnation, attachments).await?;
             if let Some(command) = move_home {
                 self.move_home(command, open.deadline).await;

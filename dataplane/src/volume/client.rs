@@ -397,7 +397,7 @@ impl VolumeClient {
                     self.transport
                         .observe_part(context.volume, &PartTimes { primary: node, retried, ns, served });
                     if served.is_crowded {
-                        Box::pin(self.delay_crowded(context, route.group, &operation)).await;
+                        Box::pin(self.delay_crowded(context, route.group, &operation, wait.as_ref())).await;
                     }
                     return Ok(reply);
                 }
@@ -416,7 +416,13 @@ impl VolumeClient {
     }
 
     /// Delays the answer to a write that has taken new room in a crowded store.
-    async fn delay_crowded(&self, context: &Context, group: GroupId, operation: &GroupOperation) {
+    async fn delay_crowded(
+        &self,
+        context: &Context,
+        group: GroupId,
+        operation: &GroupOperation,
+        wait: Option<&Wait<'_>>,
+    ) {
         let units = match operation {
             GroupOperation::Write { pages, .. } => pages.units().count(),
             _ => 1,
@@ -426,6 +432,7 @@ impl VolumeClient {
         // Timers are coarser. The account keeps the debt.
         if ns >= BACKOFF_FIRST.as_nanos() as u64 {
             self.transport.observe_limited(context.volume, ns);
+            wait.iter().for_each(|wait| wait.on_slowed(self.transport.now_ns() + ns));
             monoio::time::sleep(Duration::from_nanos(ns)).await;
         }
     }
@@ -442,7 +449,10 @@ impl VolumeClient {
         if !self.crowding.expects_room(&self.transport.map(), write, now_ns) || !has_time {
             return Err(Code::StorageFull);
         }
-        wait.iter().for_each(|wait| wait.on_refused(Code::StorageFull));
+        if let Some(wait) = wait {
+            wait.on_refused(Code::StorageFull);
+            wait.on_slowed(now_ns);
+        }
         monoio::time::sleep(BACKOFF_MAX).await;
         context.check_client()
     }

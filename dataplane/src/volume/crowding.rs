@@ -6,8 +6,8 @@
 //! - A volume's rate of such writes falls with 1/t. So it takes 1 % of the store in 8 hours, unless it is at `DELAY_NS_MAX`.
 //! - A write that finds no room is sent again. It fails when its time is over.
 //!
-//! Both happen only while the map shows moving replicas, or has had little time to show them for a home.
-//! So a cluster that is full everywhere gives its last room at full speed, and then refuses writes at once.
+//! Both happen only while the map shows moving replicas, or has had little time to show them for a pool that is spread unevenly.
+//! So a pool that is even, and full everywhere, gives its last room at full speed, and then refuses writes at once.
 //!
 //! Rejected: a primary that refuses writes beyond a rate. Retries have no order, so some would time out beside free room.
 
@@ -16,8 +16,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{GroupId, VolumeId};
-use xsan_formats::map::{ClusterMap, Group};
+use xsan_formats::ids::{GroupId, PoolId, VolumeId};
+use xsan_formats::map::{ClusterMap, Group, Pool};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The time in which the leader learns of a crowded store and begins a move. It rests for 5 s between two rounds.
@@ -38,6 +38,8 @@ struct Accounts {
     volumes: HashMap<VolumeId, Account>,
     /// Whether replicas move in the present map. `None`: no volume had an account when it came.
     moves: Option<bool>,
+    /// Whether pools are spread unevenly in the present map.
+    uneven: HashMap<PoolId, bool>,
     /// When replicas last moved.
     moved_ns: Option<u64>,
 }
@@ -58,6 +60,7 @@ impl Crowding {
         if accounts.moves == Some(true) {
             accounts.moved_ns = Some(now_ns);
         }
+        accounts.uneven.clear();
         accounts.moves = (!accounts.volumes.is_empty()).then(|| has_moves(map));
     }
 
@@ -102,7 +105,9 @@ impl Accounts {
         } else {
             first
         };
-        let since_ns = pool.home.map(|_| account.since_ns).max(self.moved_ns)?;
+        let is_uneven =
+            pool.home.is_some() || *self.uneven.entry(pool.id).or_insert_with(|| is_uneven(map, pool));
+        let since_ns = is_uneven.then_some(account.since_ns).max(self.moved_ns)?;
         (now_ns < since_ns + PLAN_NS).then_some(account)
     }
 }
@@ -112,6 +117,25 @@ fn has_moves(map: &ClusterMap) -> bool {
     map.groups_with_pools().any(|(pool, group)| {
         group.learners().next().is_some() && group.acting().count() >= usize::from(pool.replica_count)
     })
+}
+
+/// Whether some store has an eighth more of a pool's replicas than its share of the capacity.
+fn is_uneven(map: &ClusterMap, pool: &Pool) -> bool {
+    let mut counts = HashMap::<_, u128>::new();
+    for member in pool.groups().filter_map(|id| map.groups.get(&id)).flat_map(Group::acting) {
+        *counts.entry((member.node, member.store)).or_default() += 1;
+    }
+    let stores = map.nodes.values().flat_map(|node| {
+        let all = node.data.iter().flat_map(|data| &data.stores);
+        let suited = all.filter(|store| pool.may_use(store) && pool.media.includes(&store.media));
+        suited.map(|store| {
+            (counts.get(&(node.id, store.id)).copied().unwrap_or(0), u128::from(store.capacity_bytes))
+        })
+    });
+    let stores = Vec::from_iter(stores);
+    let (replicas, capacity) = stores.iter().fold((0, 0), |sums, one| (sums.0 + one.0, sums.1 + one.1));
+    // One replica may be due to rounding.
+    stores.iter().any(|(count, bytes)| 8 * count.saturating_sub(1) * capacity > 9 * replicas * bytes)
 }
 
 /// The capacity of the smallest store of a group.

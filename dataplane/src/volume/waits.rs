@@ -12,8 +12,8 @@ use xsan_formats::proto::WaitingRequest;
 
 /// Younger requests are not reported.
 const REPORTED_AFTER_NS: u64 = 300_000_000;
-/// A request that ran out of time is reported for this long. By then its repetition has become a finding itself.
-const FAILED_FOR_NS: u64 = 10_000_000_000;
+/// A request that ran out of time or was slowed is reported for this long. By then its repetition is a finding itself.
+const ENDED_FOR_NS: u64 = 10_000_000_000;
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
@@ -23,14 +23,16 @@ struct Entry {
     group: GroupId,
     /// The error of the last attempt.
     code: Option<Code>,
+    /// It waits while replicas leave a crowded store.
+    is_slowed: bool,
 }
 
 #[derive(Default)]
 struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<usize>,
-    /// The last request of each volume that ran out of time, and when it did.
-    failed: BTreeMap<VolumeId, (Entry, u64)>,
+    /// The last request of each volume that ran out of time, the last one that was slowed, and when their waits ended.
+    ended: BTreeMap<(VolumeId, bool), (Entry, u64)>,
 }
 
 /// Clones share the table.
@@ -50,14 +52,15 @@ impl Waits {
             table.slots.push(None);
             table.slots.len() - 1
         });
-        table.slots[slot] = Some(Entry { volume, since_ns, node: NodeId(0), group: GroupId(0), code: None });
+        let (node, group) = (NodeId(0), GroupId(0));
+        table.slots[slot] = Some(Entry { volume, since_ns, node, group, code: None, is_slowed: false });
         Wait { waits: self, slot }
     }
 
-    /// The oldest request of each volume for each node that it waits for, and the recent failures.
+    /// The oldest request of each volume for each node that it waits for, and the recent failures and delays.
     pub fn report(&self, now_ns: u64) -> Vec<WaitingRequest> {
         let mut table = self.0.borrow_mut();
-        table.failed.retain(|_, (_, failed_ns)| now_ns.saturating_sub(*failed_ns) < FAILED_FOR_NS);
+        table.ended.retain(|_, (_, end_ns)| now_ns.saturating_sub(*end_ns) < ENDED_FOR_NS);
         let mut oldest = BTreeMap::new();
         for entry in table.slots.iter().flatten().filter(|entry| now_ns >= entry.since_ns + REPORTED_AFTER_NS)
         {
@@ -75,10 +78,11 @@ impl Waits {
             waited_ms: end_ns.saturating_sub(entry.since_ns) / 1_000_000,
             code: entry.code.map_or(0, |code| code.number().into()),
             count,
-            has_failed: count == 0,
+            has_failed: count == 0 && !entry.is_slowed,
+            is_slowed: entry.is_slowed,
         };
-        let failed = table.failed.values().map(|(entry, failed_ns)| message(entry, *failed_ns, 0));
-        oldest.into_values().map(|(entry, count)| message(entry, now_ns, count)).chain(failed).collect()
+        let ended = table.ended.values().map(|(entry, end_ns)| message(entry, *end_ns, 0));
+        oldest.into_values().map(|(entry, count)| message(entry, now_ns, count)).chain(ended).collect()
     }
 }
 
@@ -91,7 +95,7 @@ impl Wait<'_> {
 
     /// Notes the receiver of the present attempt. Node 0: the group has no primary.
     pub fn on_sent(&self, node: NodeId, group: GroupId) {
-        self.change(|entry| (entry.node, entry.group) = (node, group));
+        self.change(|entry| (entry.node, entry.group, entry.is_slowed) = (node, group, false));
     }
 
     pub fn on_refused(&self, code: Code) {
@@ -99,9 +103,19 @@ impl Wait<'_> {
     }
 
     pub fn on_timeout(&self, now_ns: u64) {
+        self.remember(now_ns);
+    }
+
+    /// The write waits until `end_ns` for replicas that leave. Each such wait is short, but a guest's queue adds them up.
+    pub fn on_slowed(&self, end_ns: u64) {
+        self.change(|entry| entry.is_slowed = true);
+        self.remember(end_ns);
+    }
+
+    fn remember(&self, end_ns: u64) {
         let mut table = self.waits.0.borrow_mut();
         let entry = table.slots[self.slot].expect("the slot is taken until the drop");
-        table.failed.insert(entry.volume, (entry, now_ns));
+        table.ended.insert((entry.volume, entry.is_slowed), (entry, end_ns));
     }
 }
 
@@ -134,5 +148,17 @@ mod tests {
         drop((old, young, fresh));
         assert_eq!(brief(39), [(3, 30_000, 0, true)]);
         assert_eq!(brief(40), []);
+    }
+
+    #[test]
+    fn a_slowed_write_is_reported_after_its_answer_and_not_as_a_failure() {
+        let waits = Waits::default();
+        waits.begin(VolumeId(1), SECOND).on_slowed(3 * SECOND);
+        let report = waits.report(12 * SECOND);
+        assert!(matches!(
+            report[..],
+            [WaitingRequest { waited_ms: 2000, is_slowed: true, has_failed: false, .. }]
+        ));
+        assert_eq!(waits.report(13 * SECOND), []);
     }
 }

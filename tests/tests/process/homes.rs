@@ -124,25 +124,83 @@ fn a_client_that_writes_nothing_does_not_keep_the_home() {
     assert_eq!((status.home, status.moving_to), (node_name(1), String::new()));
 }
 
-/// A home of 184 MiB refused writes after 181 MiB, while the other nodes were nearly empty.
-#[test]
-fn a_guest_gets_a_home_without_asking_and_writes_more_than_that_holds() {
-    let cluster = Cluster::start_small(4).unwrap();
-    for name in ["vm", "remote"] {
-        cluster.create_volume(name, "256MiB", 2).unwrap();
-    }
-    drop(cluster.connect(1, "remote").unwrap());
-    let mut guest = connect_locally(&cluster, 1, "vm");
-    let home = |name| cluster.control().volume(name).unwrap().home;
-    assert_eq!([home("vm"), home("remote")], [node_name(1), String::new()]);
+/// Writes 256 MiB as fast as it can, and reads them again.
+fn write_all(client: &mut Client) {
     for index in 0..BLOCKS {
-        guest
+        client
             .write(index * BLOCK, &vec![index as u8; BLOCK as usize])
             .unwrap_or_else(|error| panic!("block {index}: {error}"));
     }
     let mut read = vec![0; BLOCK as usize];
     for index in 0..BLOCKS {
-        guest.read(index * BLOCK, &mut read).unwrap();
+        client.read(index * BLOCK, &mut read).unwrap();
         assert!(read.iter().all(|byte| *byte == index as u8), "block {index} differs");
     }
+}
+
+/// The number of a volume's replicas on each node.
+fn replicas(cluster: &Cluster, name: &str) -> Vec<usize> {
+    let map = cluster.control().map().unwrap();
+    let pool = map.volumes.iter().find(|volume| volume.name == name).expect("the volume exists").pool;
+    let groups = map.groups.iter().filter(|group| u32::from(GroupId(group.id).pool().0) == pool);
+    let members = Vec::from_iter(groups.flat_map(|group| &group.members).map(|member| member.node));
+    let id = |index| map.nodes.iter().find(|node| node.name == node_name(index)).expect("the node exists").id;
+    (0..map.nodes.len()).map(|index| members.iter().filter(|node| **node == id(index)).count()).collect()
+}
+
+/// A home of 184 MiB refused writes after 181 MiB, while the other nodes were nearly empty.
+/// Later it did so only while some node was down, and `health` did not show the slowed writes.
+#[test]
+fn a_guest_gets_a_home_without_asking_and_writes_more_than_that_holds() {
+    let mut cluster = Cluster::start_small(5).unwrap();
+    for name in ["vm", "remote"] {
+        cluster.create_volume(name, "256MiB", 2).unwrap();
+    }
+    drop(cluster.connect(1, "remote").unwrap());
+    let mut guest = connect_locally(&cluster, 1, "vm");
+    let homes = ["vm", "remote"].map(|name| cluster.control().volume(name).unwrap().home);
+    assert_eq!(homes, [node_name(1), String::new()]);
+    let other = replicas(&cluster, "vm").iter().rposition(|count| *count == 0).expect("a set has two nodes");
+    cluster.kill_node(other).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| write_all(&mut guest));
+        cluster.wait_finding("WRITES_SLOWED", "volume vm: at node-002", true).unwrap();
+    });
+}
+
+/// The home had pushed the common pool to half of the stores. After its deletion, writes failed at 56 % of the space.
+#[test]
+fn a_common_pool_gets_the_room_of_a_deleted_home() {
+    let cluster = Cluster::start_small(4).unwrap();
+    for name in ["vm", "remote"] {
+        cluster.create_volume(name, "256MiB", 2).unwrap();
+    }
+    let mut remote = cluster.connect(0, "remote").unwrap();
+    drop(connect_locally(&cluster, 1, "vm"));
+    cluster.fill(1, "vm", 96 << 20, 1).unwrap();
+    until("the common pool leaves the home", RESYNC_DEADLINE, || {
+        let counts = replicas(&cluster, "remote");
+        Ok(if counts[1] < counts.iter().sum::<usize>() / 8 {
+            Look::Done(())
+        } else {
+            Look::NotYet(format!("{counts:?}"))
+        })
+    })
+    .unwrap();
+    cluster.run_in_the_end("volume delete vm --yes").unwrap();
+    write_all(&mut remote);
+}
+
+/// The node was still attached for the earlier client, so the guest got its home only after an hour.
+#[test]
+fn a_guest_gets_its_home_directly_after_a_look_over_the_network() {
+    let cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("vm", "64MiB", 2).unwrap();
+    drop(cluster.connect(1, "vm").unwrap());
+    until("a local open takes the home", RESYNC_DEADLINE, || {
+        let _guest = connect_locally(&cluster, 1, "vm");
+        let home = cluster.control().volume("vm")?.home;
+        Ok(if home == node_name(1) { Look::Done(()) } else { Look::NotYet(home) })
+    })
+    .unwrap();
 }

@@ -117,6 +117,12 @@ fn add_waits(survey: &Survey, node: NodeId, found: &mut Vec<Found>) {
         );
     };
     let waits = answer.status.data.iter().flat_map(|data| &data.waits).chain(&answer.status.service_waits);
+    let slowed =
+        BTreeSet::from_iter(waits.clone().filter(|wait| wait.is_slowed).map(|wait| VolumeId(wait.volume)));
+    for volume in slowed.iter().filter_map(|id| state.map().volumes.get(id)) {
+        let message = format!("at {host}, its writes to new places wait");
+        found.push((Check::WritesSlowed, describe_volume(&volume.name), message));
+    }
     let mut oldest = BTreeMap::<String, &WaitingRequest>::new();
     for wait in waits.filter(|wait| wait.waited_ms >= WAITED_MS_MAX) {
         let object = match state.map().volumes.get(&VolumeId(wait.volume)) {

@@ -717,10 +717,20 @@ fn the_writer_of_a_crowded_home_slows_down_only_while_replicas_move() {
 
 /// A deleted home had left the common pool on two of four stores. A new volume then got ENOSPC at 56 %.
 #[test]
-fn a_write_to_a_full_common_pool_waits_only_while_replicas_move() {
+fn a_write_to_a_full_common_pool_waits_only_if_replicas_move_or_should() {
     let (mut map, write) = (map_with_home(), (VOLUME, GroupId::new(POOL, 0)));
     map.pools[&POOL].home = None;
     assert!(!Crowding::default().expects_room(&map, write, 1));
+    let mut uneven = map.clone();
+    uneven.pools[&POOL].group_count = 16;
+    for id in uneven.pools[&POOL].groups() {
+        uneven.groups.insert(id, Group { id, ..map.groups[&write.1].clone() });
+    }
+    let crowding = Crowding::default();
+    assert_eq!(
+        [1, 11, 13].map(|second| crowding.expects_room(&uneven, write, second << 30)),
+        [true, true, false]
+    );
     add_learner(&mut map);
     assert!(Crowding::default().expects_room(&map, write, 1));
 }
