@@ -147,7 +147,7 @@ impl Budget {
             } else {
                 // Another queue of the same disk may have got slots meanwhile.
                 place.leave();
-                class.waiters.borrow_mut().push(context.waker().clone());
+                class.add_waiter(self);
             }
             Poll::Pending
         })
@@ -218,11 +218,15 @@ impl Budget {
             self.held[slots.class].update(|held| held - slots.bytes);
             class.bytes.update(|held| held - slots.bytes);
         }
-        // Wakes all waiting operations in the order of arrival; each checks for itself whether it fits.
-        self.waiters.borrow_mut().drain(..).for_each(Waker::wake);
+        self.wake();
         if slots.bytes > 0 {
             class.wake();
         }
+    }
+
+    /// Wakes all waiting operations in the order of arrival; each checks for itself whether it fits.
+    fn wake(&self) {
+        self.waiters.borrow_mut().drain(..).for_each(Waker::wake);
     }
 }
 

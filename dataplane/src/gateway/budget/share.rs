@@ -3,7 +3,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::disk::buffers::{Area, BufferPool, Claim};
 use crate::disk::runtime::spawn;
 use crate::gateway::Counters;
+use crate::gateway::budget::Budget;
 
 const JAM_CHECK: Duration = Duration::from_millis(50);
 /// A jam ends after this many checks, and has to be found again. Otherwise a busy class would stay jammed.
@@ -25,7 +26,7 @@ pub(super) struct Class {
     /// Connections that wait for slots of this class and hold none.
     pub starving: RefCell<VecDeque<(u64, Waker)>>,
     /// Connections that wait for more slots of this class and already hold some.
-    pub waiters: RefCell<Vec<Waker>>,
+    waiters: RefCell<Vec<Weak<Budget>>>,
     /// The first starving connection at the last check.
     first_checked: Cell<Option<u64>>,
     /// Checks until the jam ends; 0 without a jam.
@@ -45,8 +46,22 @@ impl Class {
     pub fn wake(&self) {
         match self.starving.borrow().front() {
             Some((_, first)) => first.wake_by_ref(),
-            None => self.waiters.borrow_mut().drain(..).for_each(Waker::wake),
+            None => {
+                self.waiters.borrow_mut().drain(..).filter_map(|one| one.upgrade()).for_each(|one| one.wake())
+            }
         }
+    }
+
+    /// Enters a connection once. Under lasting overload some connection always starves, so the list is never emptied.
+    pub fn add_waiter(&self, budget: &Rc<Budget>) {
+        let (mut waiters, new) = (self.waiters.borrow_mut(), Rc::downgrade(budget));
+        waiters.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&new));
+        waiters.push(new);
+    }
+
+    #[cfg(test)]
+    pub fn waiter_count(&self) -> usize {
+        self.waiters.borrow().len()
     }
 
     fn check_jam(&self) {

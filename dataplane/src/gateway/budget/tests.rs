@@ -175,3 +175,15 @@ fn the_second_queue_of_a_disk_with_spare_memory_holds_up_no_other_connection() {
     assert!(poll(queues[1].as_mut()).is_none());
     assert!(now(other.admit(large(1))).is_some());
 }
+
+/// While some connection starved, each wait of another one left an entry.
+#[test]
+fn lasting_overload_lists_each_connection_once() {
+    let share = share();
+    let [first, second, starving] = [(); 3].map(|()| Budget::new(usize::MAX, 256, share.clone()));
+    let _held = (fill(&first), now(second.admit(large(3))).unwrap());
+    let mut waiting = pin!(starving.admit(large(1)));
+    assert!(poll(waiting.as_mut()).is_none());
+    (0..100).for_each(|_| assert!(now(first.admit(large(1))).is_none()));
+    assert_eq!(share.classes[1].waiter_count(), 1);
+}
