@@ -174,7 +174,7 @@ pub fn waiting_bytes(survey: &Survey) -> u64 {
         let is_new = |target: &&Replica| survey.serves(target.node) && group.member(target.node).is_none();
         let new = planner.targets()[&group.id].iter().filter(is_new).count();
         let present = group.members.iter().filter(|member| !out.contains(&member.node)).count();
-        if present < usize::from(pool.replica_count) {
+        if present < usize::from(pool.replica_count) || planner.urgent_moves().contains(&group.id) {
             lacking += new as u64 * bytes_of(&usage, group);
         } else {
             moves |= new > 0;

@@ -41,6 +41,7 @@
 //! Rejected: hashed targets with a limit for each store.
 //! Every node that joined or filled up would change targets elsewhere, and move data for no gain.
 
+mod crowded;
 mod keepers;
 mod layout;
 mod moves;

@@ -58,6 +58,8 @@ pub struct Store {
     /// Its device is being removed.
     pub is_leaving: bool,
     pub access: Access,
+    /// Its node is isolated, or one of its links is distrusted. So a copy to it may never end.
+    pub is_distrusted: bool,
     pub is_known: bool,
     pub capacity: u64,
     used: u64,
@@ -187,6 +189,8 @@ impl<'a> Layout<'a> {
             let working = node.data.iter().flat_map(|data| &data.stores).filter(|store| !store.failed);
             let view = input.nodes.get(&node.id);
             let is_up = view.is_some_and(|view| view.health == Health::Up);
+            let is_distrusted = state.distrust().isolated.contains(&node.id)
+                || state.distrust().links.iter().any(|link| [link.from, link.to].contains(&node.id));
             for store in working {
                 let space = usage.stores.get(&(node.id, store.id));
                 let access = match space {
@@ -205,6 +209,7 @@ impl<'a> Layout<'a> {
                     is_encrypted: store.encrypted,
                     is_leaving: store.leaving,
                     access,
+                    is_distrusted,
                     is_known: space.is_some(),
                     capacity: capacity_bytes.max(1),
                     used: used_bytes,

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use xsan_formats::ids::{GroupId, NodeId};
 use xsan_formats::policy::Media;
 
-use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState, home_fill_percents};
+use super::crowded::Crowded;
+use super::layout::{Access, FULL, Group, Layout, Place, ReplicaState};
 use crate::placement::balance::{MOVES_MAX, moves_max};
 
 /// How far a store's fill may be from the mean before a replica moves, in percent of the mean.
@@ -31,10 +32,10 @@ const END: Slack = Slack { above: 4, below: 4 };
 /// Other members that must act while a replica is copied to another store of its node.
 const OTHERS_ACTING_MIN: usize = 2;
 
-struct Move {
-    group: usize,
-    place: usize,
-    to: usize,
+pub struct Move {
+    pub group: usize,
+    pub place: usize,
+    pub to: usize,
 }
 
 /// The outcome of a plan of moves.
@@ -51,7 +52,7 @@ pub struct Moves {
 /// `keepers_move`: the capacity that is left for replicas still changes, so they do not move by fill yet.
 pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) -> Moves {
     let moving = layout.groups.iter().filter(|group| is_moving(layout, group)).count();
-    let (is_healthy, mut urgent) = (is_healthy(layout), Vec::new());
+    let (is_healthy, mut urgent, mut crowded) = (is_healthy(layout), Vec::new(), None);
     let mut slack = if is_balancing { END } else { BEGIN };
     let mut planned = moving;
     let mut nodes = BTreeSet::new();
@@ -66,7 +67,7 @@ pub fn balance(layout: &mut Layout<'_>, is_balancing: bool, keepers_move: bool) 
                 .or_else(|| misplaced(layout, &nodes))
                 .or_else(|| homeward(layout))
                 .or_else(|| if keepers_move { None } else { next_move(layout, slack, &nodes) }),
-            false => off_crowded_store(layout),
+            false => crowded.get_or_insert_with(|| Crowded::new(layout)).next_move(layout),
         }
         && arriving[next.to] < MOVES_MAX
     {
@@ -133,43 +134,6 @@ fn off_leaving_store(layout: &Layout<'_>) -> Option<Move> {
             )
         };
         let to = (0..layout.stores.len()).filter(able).min_by_key(rank)?;
-        Some(Move { group: index, place, to })
-    })
-}
-
-/// Finds the largest replica of a complete group with a home on a crowded store, and a store of another node for it.
-///
-/// A home has few stores. Without this move, its guests would fill them while any node of the cluster is down.
-fn off_crowded_store(layout: &Layout<'_>) -> Option<Move> {
-    let (taken_percent, kept_percent) = home_fill_percents(layout.fill_limit_percent);
-    let is_open = |store: usize| layout.stores[store].access == Access::Open;
-    let may_move = |group: &Group| {
-        let acts = |place: &Place| {
-            place.state == ReplicaState::Acting && layout.stores[place.store].access <= Access::Reluctant
-        };
-        group.home.is_some() && group.places.len() == group.replica_count && group.places.iter().all(acts)
-    };
-    let mut crowded = Vec::new();
-    for (index, group) in layout.groups.iter().enumerate().filter(|(_, group)| may_move(group)) {
-        let places =
-            group.places.iter().enumerate().filter(|(_, at)| layout.stays_above(at.store, kept_percent));
-        crowded.extend(places.map(|(place, _)| (Reverse(group.bytes), index, place)));
-    }
-    crowded.sort_unstable();
-    let roomy = (0..layout.stores.len()).filter(|to| is_open(*to) && layout.has_room(*to, 1, taken_percent));
-    let roomy = Vec::from_iter(roomy);
-    crowded.into_iter().take_while(|(Reverse(bytes), ..)| *bytes > Some(0)).find_map(|(_, index, place)| {
-        let group = &layout.groups[index];
-        let able = |to: &usize| {
-            layout.stores[*to].replica.node != layout.stores[group.places[place].store].replica.node
-                && layout.suits(group, *to)
-                && layout.is_free(group, *to, Some(place))
-                && layout.has_room(*to, layout.missing(group, *to), taken_percent)
-                && layout.takes(group, *to)
-        };
-        let joinable = layout.joinable(group, Some(place));
-        let rank = |to: &usize| (!joinable.contains(to), layout.fill(*to, layout.load(*to)), *to);
-        let to = roomy.iter().copied().filter(able).min_by_key(rank)?;
         Some(Move { group: index, place, to })
     })
 }

@@ -6,7 +6,10 @@ use xsan_formats::limits::GROUPS_PER_HOME;
 
 use super::fleet::{CAPACITY, Fleet};
 use super::{MINUTE, SOON};
+use crate::links::{Link, Plane};
 use crate::state::Departure;
+use crate::state::command::Command;
+use crate::state::distrust::Distrust;
 
 const ALL: usize = GROUPS_PER_HOME as usize;
 const HOME: NodeId = NodeId(2);
@@ -139,7 +142,16 @@ fn a_crowded_home_gives_up_groups_while_another_node_is_down() {
     fleet.fill_home(HOME, CAPACITY * 80 / 100);
     fleet.pass(MINUTE);
     assert_eq!(fleet.copies(), copies, "nothing moves for balance");
+    let distrust = |fleet: &mut Fleet, count: u32| {
+        let links = (1..=count).map(|to| Link { from: other, to: NodeId(to), plane: Plane::Data });
+        let links = links.filter(|link| link.to != other).collect();
+        fleet.state.apply(&Command::SetDistrust((&Distrust { links, isolated: [].into() }).into()));
+    };
+    distrust(&mut fleet, 8);
     fleet.fill_home(HOME, CAPACITY * 96 / 100);
+    fleet.pass(MINUTE);
+    assert_eq!(fleet.copies(), copies, "nothing moves to nodes with broken links");
+    distrust(&mut fleet, 0);
     fleet.pass(2 * MINUTE);
     assert!(fleet.degraded() > 0 && fleet.learners() == 0);
     assert_eq!((fleet.led_at_home(HOME), fleet.fullest()), (28, 84), "{:?}", fleet.fills());
