@@ -119,11 +119,14 @@ fn has_moves(map: &ClusterMap) -> bool {
     })
 }
 
-/// Whether some store has an eighth more of a pool's replicas than its share of the capacity.
+/// Whether some store has an eighth more of a pool's replicas than its share of the capacity, and the leader can change that.
 fn is_uneven(map: &ClusterMap, pool: &Pool) -> bool {
     let mut counts = HashMap::<_, u128>::new();
     for member in pool.groups().filter_map(|id| map.groups.get(&id)).flat_map(Group::acting) {
         *counts.entry((member.node, member.store)).or_default() += 1;
+    }
+    if counts.values().sum::<u128>() < u128::from(pool.group_count) * u128::from(pool.replica_count) {
+        return false;
     }
     let stores = map.nodes.values().flat_map(|node| {
         let all = node.data.iter().flat_map(|data| &data.stores);

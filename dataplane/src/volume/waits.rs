@@ -103,18 +103,20 @@ impl Wait<'_> {
     }
 
     pub fn on_timeout(&self, now_ns: u64) {
-        self.remember(now_ns);
+        self.remember(now_ns, |_| {});
     }
 
     /// The write waits until `end_ns` for replicas that leave. Each such wait is short, but a guest's queue adds them up.
     pub fn on_slowed(&self, end_ns: u64) {
         self.change(|entry| entry.is_slowed = true);
-        self.remember(end_ns);
+        // The record is only a mark. With a duration, it would count as a request that still waits.
+        self.remember(end_ns, |entry| entry.since_ns = end_ns);
     }
 
-    fn remember(&self, end_ns: u64) {
+    fn remember(&self, end_ns: u64, change: impl FnOnce(&mut Entry)) {
         let mut table = self.waits.0.borrow_mut();
-        let entry = table.slots[self.slot].expect("the slot is taken until the drop");
+        let mut entry = table.slots[self.slot].expect("the slot is taken until the drop");
+        change(&mut entry);
         table.ended.insert((entry.volume, entry.is_slowed), (entry, end_ns));
     }
 }
@@ -157,7 +159,7 @@ mod tests {
         let report = waits.report(12 * SECOND);
         assert!(matches!(
             report[..],
-            [WaitingRequest { waited_ms: 2000, is_slowed: true, has_failed: false, .. }]
+            [WaitingRequest { waited_ms: 0, is_slowed: true, has_failed: false, .. }]
         ));
         assert_eq!(waits.report(13 * SECOND), []);
     }
