@@ -428,6 +428,16 @@ fn bad_keys_and_lost_writes_of_a_node_are_reported() {
     );
     check(|data| data.failing_volumes = vec![1], ("WRITES_LOST", "volume vm"));
     check(|data| data.refused_seconds_ago = [(1, 7)].into(), ("WRITES_REFUSED", "volume vm"));
+    check(
+        |data| {
+            data.waits = vec![xsan_protocol::proto::WaitingRequest {
+                volume: 1,
+                is_slowed: true,
+                ..Default::default()
+            }]
+        },
+        ("WRITES_SLOWED", "volume vm"),
+    );
     check(|data| data.directory_problem = "no space".into(), ("DATA_DIR_FAILING", "node n2"));
 }
 
