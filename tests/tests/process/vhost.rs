@@ -285,6 +285,8 @@ fn a_guest_migrates_before_its_recovered_requests_begin() {
 #[test]
 fn a_guest_is_saved_while_storage_is_away() {
     let mut cluster = Cluster::start_small(3).unwrap();
+    // A home would have all blocks on the guest's node.
+    cluster.run("policy set default --locality any").unwrap();
     cluster.create_volume("vm", "256MiB", 1).unwrap();
     let mut guest = Guest::connect(&socket(&cluster, "vm"), 1).unwrap();
     let is_remote =
