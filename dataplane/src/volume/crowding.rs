@@ -119,7 +119,7 @@ fn has_moves(map: &ClusterMap) -> bool {
     })
 }
 
-/// Whether some store has an eighth more of a pool's replicas than its share of the capacity, and the leader can change that.
+/// Whether a pool has all its replicas, and some store has an eighth more of them than its share of the capacity.
 fn is_uneven(map: &ClusterMap, pool: &Pool) -> bool {
     let mut counts = HashMap::<_, u128>::new();
     for member in pool.groups().filter_map(|id| map.groups.get(&id)).flat_map(Group::acting) {

@@ -1,6 +1,6 @@
 //! Moves primaries and replicas to their targets, a few at a time, while every group is healthy.
 //!
-//! Run by `planner` when no other change is due.
+//! Run by `planner` when no other change is due. The urgent moves of `space::crowded` need only their own group to be healthy.
 
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::GroupId;
