@@ -1,6 +1,7 @@
 //! `scale`: a large store, many nodes, an old cluster, the cost of an idle one, and the decisions for 200 nodes.
 
 mod aged;
+mod churn;
 mod deciders;
 mod nodes;
 mod records;
@@ -20,11 +21,13 @@ enum Case {
     Deciders,
     Growth,
     Aged,
+    /// Many clones that take and drop a snapshot each minute, for `--seconds`.
+    Churn,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders,growth,aged")]
+    #[arg(long, value_delimiter = ',', default_value = "store,nodes,idle,deciders,growth,aged,churn")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u64).range(100..=17_000))]
     gb: u64,
@@ -32,9 +35,9 @@ pub struct Arguments {
     nodes: u8,
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(20..=1020))]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(20..=4095))]
     clones: u16,
-    /// The cases `idle` and `aged` also measure the programs in this directory.
+    /// The cases `idle`, `aged` and `churn` also measure the programs in this directory.
     #[arg(long)]
     programs: Option<PathBuf>,
 }
@@ -48,5 +51,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Case::Growth => nodes::growth(),
         Case::Idle => programs().try_for_each(nodes::idle),
         Case::Aged => programs().try_for_each(|programs| aged::run(arguments.clones.into(), programs)),
+        Case::Churn => programs().try_for_each(|programs| {
+            churn::run(arguments.clones.into(), Duration::from_secs(arguments.seconds), programs)
+        }),
     })
 }

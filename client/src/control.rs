@@ -404,7 +404,7 @@ impl ControlClient {
     /// Checks that a node answers. The kernel accepts connections for a process that hangs.
     async fn probe(&self, address: &Address, channel: Channel, wait: Duration) -> Result<(), AttemptError> {
         let request =
-            AnyRequest::of::<calls::GetMap>(&proto::GetMapRequest { only_nodes: true, is_current: false });
+            AnyRequest::of::<calls::GetMap>(&proto::GetMapRequest { only_nodes: true, ..Default::default() });
         let failure = match timeout(wait, request.send(channel)).await {
             Ok(Err(status)) if is_transport(&status) => AttemptError::NoConnection(root_cause(&status)),
             Ok(_) => return Ok(()),

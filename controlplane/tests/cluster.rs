@@ -237,8 +237,11 @@ async fn a_node_without_a_leader_has_no_current_map() {
         all.push(settings);
     }
     let _first = start(&all[0]).await;
-    let (mut api, request) =
-        (client(&all[0]).await, |is_current| proto::GetMapRequest { only_nodes: true, is_current });
+    let (mut api, request) = (client(&all[0]).await, |is_current| proto::GetMapRequest {
+        only_nodes: true,
+        is_current,
+        skips_snapshots: false,
+    });
     api.get_map(request(false)).await.expect("the map from before the stop");
     let refused = api.get_map(request(true)).await.expect_err("no leader");
     assert_eq!(number(&refused), Some(Code::NoQuorum));

@@ -33,3 +33,10 @@ impl Hasher for DeterministicHasher {
 }
 
 pub type DeterministicMap<K, V> = HashMap<K, V, BuildHasherDefault<DeterministicHasher>>;
+
+/// Frees the memory of a table that has lost most of its entries.
+pub fn shrink_if_sparse<K: Eq + std::hash::Hash, V>(table: &mut DeterministicMap<K, V>) {
+    if table.capacity() > 64 && table.len() < table.capacity() / 4 {
+        table.shrink_to(2 * table.len());
+    }
+}

@@ -18,6 +18,8 @@ mod timed {
 
 #[path = "process/addresses.rs"]
 mod addresses;
+#[path = "process/age.rs"]
+mod age;
 #[path = "process/backups.rs"]
 mod backups;
 #[path = "process/basics.rs"]

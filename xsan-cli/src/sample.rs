@@ -73,6 +73,7 @@ pub fn cluster_status() -> ClusterStatusReply {
         saved_bytes: 0,
         fragment_bytes: 0,
         usable: Vec::new(),
+        merge_backlog: 0,
         cluster_id: "xsan-cluster-001".into(),
         map_version: 42,
         leader: 1,

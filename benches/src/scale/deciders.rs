@@ -153,7 +153,7 @@ impl Fleet {
             };
             let is_new = self.are_reports_due || self.reported.get(&node) != Some(&stores);
             if let Some(incarnation) = incarnation.filter(|_| is_new) {
-                let report = proto::SpaceReport::new(stores.iter().map(space).collect(), 0, Vec::new());
+                let report = proto::SpaceReport::new(stores.iter().map(space).collect(), &Default::default());
                 self.term.on_space(node, incarnation, report);
                 self.reported.insert(node, stores);
             }

@@ -14,13 +14,20 @@ impl ControlClient {
 
     /// Returns a map that may have nothing but the nodes. Its size does not depend on the number of volumes.
     pub async fn get_map_of_nodes(&self) -> Result<proto::ClusterMap, ClientError> {
-        self.map(proto::GetMapRequest { only_nodes: true, is_current: false }).await
+        self.map(proto::GetMapRequest { only_nodes: true, ..Default::default() }).await
+    }
+
+    /// Returns a map that may have nothing but the nodes and the volumes, without their snapshots.
+    pub async fn get_map_of_volumes(&self) -> Result<proto::ClusterMap, ClientError> {
+        self.map(proto::GetMapRequest { skips_snapshots: true, ..Default::default() }).await
     }
 
     /// Returns a node whose host may have booted since the nodes were as `before`. It needs a leader.
     pub async fn booted_since(&self, before: &[proto::Node]) -> Result<Option<String>, ClientError> {
         // A node that has just booted itself still has the map from before the power failure.
-        let now = self.map(proto::GetMapRequest { only_nodes: true, is_current: true }).await?;
+        let now = self
+            .map(proto::GetMapRequest { only_nodes: true, is_current: true, skips_snapshots: false })
+            .await?;
         Ok(crate::booted_node(before, &now.nodes))
     }
 

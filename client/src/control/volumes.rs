@@ -39,7 +39,25 @@ impl ControlClient {
         &self,
         volume: Option<&str>,
     ) -> Result<Vec<proto::SnapshotStatus>, ClientError> {
-        let request = proto::ListSnapshotsRequest { volume: volume.unwrap_or_default().to_owned() };
-        Ok(self.call::<calls::ListSnapshots>(request).await?.snapshots)
+        let volume = volume.unwrap_or_default().to_owned();
+        self.find_snapshots(proto::ListSnapshotsRequest { volume, ..Default::default() }).await
+    }
+
+    /// Lists all pages of the snapshots that a request selects. A cluster before release 0.5.0 may return further ones.
+    pub async fn find_snapshots(
+        &self,
+        request: proto::ListSnapshotsRequest,
+    ) -> Result<Vec<proto::SnapshotStatus>, ClientError> {
+        const PAGE_SIZE: u32 = 8192;
+        let (mut request, mut all) =
+            (proto::ListSnapshotsRequest { page_size: PAGE_SIZE, ..request }, Vec::new());
+        loop {
+            let reply = self.call::<calls::ListSnapshots>(request.clone()).await?;
+            all.extend(reply.snapshots);
+            if reply.next_page <= request.page {
+                return Ok(all);
+            }
+            request.page = reply.next_page;
+        }
     }
 }

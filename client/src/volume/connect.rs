@@ -168,9 +168,9 @@ impl Connector {
 
     /// Returns the nodes, and the volume unless it is a snapshot.
     async fn look(&self) -> Result<(Vec<Node>, Option<Volume>), VolumeError> {
-        // The whole map may be large. But unlike the status of a volume, it does not wait for a node that hangs.
+        // That map may be large. But unlike the status of a volume, it does not wait for a node that hangs.
         if self.lost_node.is_some() && !self.name.contains('@') {
-            let map = self.control.get_map().await.map_err(|source| self.cluster_error(source))?;
+            let map = self.control.get_map_of_volumes().await.map_err(|source| self.cluster_error(source))?;
             if let Some(volume) = map.volumes.into_iter().find(|volume| volume.name == self.name) {
                 return Ok((map.nodes, Some(volume)));
             }

@@ -33,12 +33,13 @@ async fn get_map(context: &Context, request: proto::GetMapRequest) -> Result<pro
 }
 
 pub fn map(state: &ClusterState, request: proto::GetMapRequest) -> proto::ClusterMap {
-    if !request.only_nodes {
-        return state.map().into();
+    if !request.only_nodes && !request.skips_snapshots {
+        return xsan_control_raft::blocking(|| state.map().into());
     }
     let nodes = state.map().nodes.values().map(proto::Node::from).collect();
     proto::ClusterMap {
         nodes,
+        volumes: state.map().volumes.writable().take_while(|_| !request.only_nodes).map(Into::into).collect(),
         version: state.version().0,
         feature_level: state.feature_level().to_message(),
         is_secure: state.roster().is_secure(),

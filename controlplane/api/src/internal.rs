@@ -255,7 +255,9 @@ impl Raft for Internal {
         self.context.check_addressee(&request)?;
         let context = self.context.clone();
         self.context
-            .answer(async move { fan_out::local_usage(&context).await.ok_or(ApiError::NoDataProcess) })
+            .answer(async move {
+                fan_out::local_usage(&context, request.into_inner()).await.ok_or(ApiError::NoDataProcess)
+            })
             .await
     }
 

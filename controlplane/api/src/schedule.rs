@@ -9,6 +9,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use xsan_control_core::schedule;
 use xsan_control_core::state::command::{Command, DeleteVolume};
+use xsan_control_raft::blocking;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;
@@ -54,7 +55,7 @@ pub async fn run(context: Context) {
         if seen != input && context.handle.leadership().is_some_and(|leadership| leadership.may_grant) {
             let (mut problem, earlier) = (None, Vec::from_iter(std::mem::take(&mut unflushed)));
             unflushed.extend(flush(&context, &earlier).await);
-            let mut due = schedule::due(&state, now).volumes;
+            let mut due = blocking(|| schedule::due(&state, now)).volumes;
             due.retain(|volume| !unflushed.contains(volume));
             // Each file system needs a request of its own.
             let (of_files, plain): (Vec<_>, Vec<_>) =
@@ -116,7 +117,7 @@ async fn delete_expired(context: &Context, unflushed: &Unflushed) -> bool {
     let (state, mut is_done) = (context.handle.state(), true);
     let may_go =
         |id: &VolumeId| state.map().volumes[id].snapshot_of.is_some_and(|of| !unflushed.contains(&of));
-    for snapshot in schedule::due(&state, unix_ms()).expired.into_iter().filter(may_go) {
+    for snapshot in blocking(|| schedule::due(&state, unix_ms())).expired.into_iter().filter(may_go) {
         let command = match state.file_snapshot_of(snapshot) {
             // Its service ends soon after its last client.
             Some(files) if state.catalog().file_system(&files.name).is_some() => continue,

@@ -11,6 +11,7 @@ use xsan_control_core::state::command::{
 };
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::uses::Intent;
+use xsan_control_raft::blocking;
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::trial::Trial;
 use xsan_protocol::feature::FeatureLevel;
@@ -37,7 +38,7 @@ handlers! {
         create(node, r, taker).await
     };
     CheckSnapshots => |node, r, by| check(node, &by.caller, r).await;
-    ListSnapshots => |node, r| list(node, &r.volume).await;
+    ListSnapshots => |node, r| list(node, r).await;
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
     RollBackVolume => |node, r| roll_back(node, &r.snapshot, None).await;
@@ -83,7 +84,7 @@ pub async fn create(
     context.catch_up().await?;
     let snapshots = take(context, request, taker).await?;
     flush(context, &snapshots).await?;
-    Ok(proto::ListSnapshotsReply { snapshots })
+    Ok(proto::ListSnapshotsReply { snapshots, next_page: 0 })
 }
 
 /// Makes a dry run of the calls that would take these snapshots.
@@ -207,19 +208,53 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
     }
 }
 
-/// Lists the snapshots of one volume, or of all.
-pub async fn list(context: &Context, volume: &str) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let of = if volume.is_empty() { None } else { Some(context.known_volume(volume).await?) };
-    let (usage, state) = (Usage::count(context).await, context.handle.state());
-    let volumes = of.map_or_else(|| state.map().volumes.keys().copied().collect(), |volume| vec![volume]);
-    let mut snapshots = Vec::new();
-    for volume in volumes {
-        let shown = state.snapshots_of(volume).filter(|snapshot| !is_internal(&snapshot.name));
-        snapshots.extend(shown.map(|snapshot| status(&state, snapshot, &usage)));
-        // Leases and Raft must not wait for a long list.
-        tokio::task::coop::consume_budget().await;
+/// Lists one page of the snapshots of a volume, of its family, or of all volumes.
+pub async fn list(
+    context: &Context,
+    request: proto::ListSnapshotsRequest,
+) -> Result<proto::ListSnapshotsReply, ApiError> {
+    let of =
+        if request.volume.is_empty() { None } else { Some(context.known_volume(&request.volume).await?) };
+    let state = context.handle.state();
+    // Leases and Raft must not wait for a long list.
+    let (page, next_page) = blocking(|| page_of(&state, of, &request));
+    let ends =
+        page.first().zip(page.last()).and_then(|(first, last)| Some([first.snapshot_of?, last.snapshot_of?]));
+    let usage = match ends.filter(|_| !request.skips_sizes) {
+        Some(_) => Usage::count_only(context, ends, false).await,
+        None => Usage::default(),
+    };
+    // A merge may have given a snapshot another layer meanwhile.
+    let state = context.handle.state();
+    let present = page.iter().filter_map(|snapshot| state.map().volumes.get(&snapshot.id));
+    let snapshots = blocking(|| present.map(|snapshot| status(&state, snapshot, &usage)).collect());
+    Ok(proto::ListSnapshotsReply { snapshots, next_page })
+}
+
+/// The snapshots of a page, by their volumes and oldest first. The number of a page is the id of its first volume.
+fn page_of<'a>(
+    state: &'a ClusterState,
+    of: Option<VolumeId>,
+    request: &proto::ListSnapshotsRequest,
+) -> (Vec<&'a Volume>, u32) {
+    let all = &state.map().volumes;
+    let volumes: Box<dyn Iterator<Item = &Volume>> = match of.map(|id| all.get(&id)) {
+        None => Box::new(all.writable()),
+        Some(Some(one)) if request.of_family => Box::new(all.writable_of(one.lineage)),
+        Some(one) => Box::new(one.into_iter()),
+    };
+    let is_wanted = |snapshot: &&Volume| {
+        let own = snapshot.name.split_once('@').map_or("", |(_, own)| own);
+        !is_internal(&snapshot.name) && own.starts_with(&request.name_prefix)
+    };
+    let mut page = Vec::new();
+    for volume in volumes.skip_while(|volume| volume.id.0 < request.page) {
+        if request.page_size != 0 && page.len() >= request.page_size as usize {
+            return (page, volume.id.0);
+        }
+        page.extend(state.snapshots_of(volume.id).filter(is_wanted));
     }
-    Ok(proto::ListSnapshotsReply { snapshots })
+    (page, 0)
 }
 
 /// Returns the id of a snapshot that a call changes.

@@ -63,7 +63,7 @@ pub fn is_backup_name(name: &str) -> bool {
 
 /// The volumes that have a schedule, with its rules.
 fn scheduled(state: &ClusterState) -> impl Iterator<Item = (&Volume, &[SnapshotRule])> {
-    let all = state.map().volumes.values().map(|volume| (volume, state.schedule_of(volume)));
+    let all = state.map().volumes.writable().map(|volume| (volume, state.schedule_of(volume)));
     all.filter(|(_, rules)| !rules.is_empty())
 }
 

@@ -92,7 +92,7 @@ impl Rate {
 pub enum Question {
     Perf(proto::PerfStatsRequest),
     Block(proto::BlockQuery),
-    Usage,
+    Usage(proto::UsageRequest),
     Flush(proto::FlushRequest),
     Devices(DeviceOrder),
 }
@@ -367,7 +367,7 @@ impl Link {
         let body = match question {
             Question::Perf(request) => Body::PerfStatsRequest(request),
             Question::Block(query) => Body::BlockQuery(query),
-            Question::Usage => Body::UsageRequest(proto::UsageRequest {}),
+            Question::Usage(wanted) => Body::UsageRequest(wanted),
             Question::Flush(request) => Body::FlushRequest(request),
             Question::Devices(order) => Body::ChangeDevice(order.into()),
         };

@@ -298,8 +298,7 @@ impl Observer {
     }
 
     fn look_at_losses(&mut self, unix_ms: u64, state: &ClusterState, log: &mut EventLog) {
-        let volumes = state.map().volumes.values();
-        let hit = volumes.filter(|volume| volume.snapshot_of.is_none() && !volume.lost_groups.is_empty());
+        let hit = state.map().volumes.writable().filter(|volume| !volume.lost_groups.is_empty());
         let present =
             BTreeMap::from_iter(hit.map(|volume| (volume.id, state.map().lost_groups(volume).len())));
         let Some(earlier) = self.losses.replace(present.clone()) else { return };

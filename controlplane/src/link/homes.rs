@@ -36,7 +36,7 @@ impl LinkServer {
         let is_due = home.map_or(is_local && state.wants_home(volume), |home| home != node)
             && volume.access != Access::Shared
             && !attachments.is_open(volume.id)
-            && state.map().volumes.of_lineage(volume.lineage).count() == 1
+            && state.map().volumes.of_lineage(volume.lineage).nth(1).is_none()
             && xsan_control_raft::clock::unix_ms() < volume.created_unix_ms.saturating_add(NEW_FOR_MS);
         let command = MoveHome { lineage: volume.lineage.0, home: node.0 };
         (is_due && (self.is_empty)(volume.lineage).await).then_some(command)

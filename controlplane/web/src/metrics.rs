@@ -114,6 +114,12 @@ async fn collect(context: &Context) -> String {
     if let Some(cluster) = &cluster {
         whole_cluster(&mut all, cluster);
         copies(&mut all, &state);
+        all.gauge(
+            "merge_backlog",
+            "Layers of deleted snapshots that wait for their merge",
+            &[],
+            cluster.merge_backlog,
+        );
         for count in state.counts() {
             let labels = &[("limit", count.kind.name())];
             all.gauge("limit_used", "The use of something that the cluster limits", labels, count.used);

@@ -137,8 +137,12 @@ pub struct Named {
 
 pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let status = call!(caller, GetVolume, proto::GetVolumeRequest { name: name.clone() });
-    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, is_current: false });
-    let snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest { volume: name.clone() });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, ..Default::default() });
+    let snapshots = call!(
+        caller,
+        ListSnapshots,
+        proto::ListSnapshotsRequest { volume: name.clone(), ..Default::default() }
+    );
     let (before, after, seconds) = measure(&caller).await?;
     let mut uses = stats::measure(&before, &after, seconds);
     uses.retain(|row| row.volume == name);
@@ -152,11 +156,10 @@ pub async fn volume(caller: Caller, Query(Named { name }): Query<Named>) -> Answ
 
 /// A volume, and the snapshots of all volumes that share its data. Unlike `volume`, it waits for no measurement.
 pub async fn family(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
-    let status = call!(caller, GetVolume, proto::GetVolumeRequest { name });
-    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, is_current: false });
-    let mut snapshots = call!(caller, ListSnapshots, proto::ListSnapshotsRequest::default()).snapshots;
-    let lineage = status.volume.as_ref().map(|volume| volume.lineage);
-    snapshots.retain(|one| one.snapshot.as_ref().map(|snapshot| snapshot.lineage) == lineage);
+    let status = call!(caller, GetVolume, proto::GetVolumeRequest { name: name.clone() });
+    let map = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, ..Default::default() });
+    let request = proto::ListSnapshotsRequest { volume: name, of_family: true, ..Default::default() };
+    let snapshots = call!(caller, ListSnapshots, request).snapshots;
     Ok(Json(json!({
         "volume": InfoView::of(&status, &map),
         "snapshots": Vec::from_iter(snapshots.iter().map(SnapshotView::of)),

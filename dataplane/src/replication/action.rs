@@ -44,6 +44,8 @@ pub enum Action {
         key: BlockKey,
         pages: PageRange,
         buffer: BufferMut,
+        /// It is one of the runs of a read through several layers.
+        is_part: bool,
     },
     /// Calls `Store::flush`, which ends with `StoreEvent::Flushed`.
     Flush { store: StoreId, token: u64 },

@@ -217,9 +217,9 @@ pub(super) struct Shared {
     pub flushes: Flushes,
     /// All stores of the shard, and whether each has failed.
     pub stores: BTreeMap<StoreId, bool>,
-    /// Stores of other members that were full at their last answer, with its time.
+    /// Stores of other members that were full at their last answer, with its time and the error for writes.
     /// All groups share this, because one more write of each would exceed the reserve of a store.
-    pub full_stores: BTreeMap<(NodeId, StoreId), u64>,
+    pub full_stores: BTreeMap<(NodeId, StoreId), (u64, Code)>,
     /// Groups with work for the next tick.
     pub ticking: GroupSet,
     /// Groups that continue in the next call, when the stores show the effects of the present call.
@@ -397,7 +397,11 @@ impl Context<'_> {
         let when_full = || (self.shared.fill_limit().is_some() && view.is_full()).then_some(0);
         let limit = self.shared.home_fill_percent.or_else(|| self.shared.lineages.fill_limit_percent());
         let Some(percent) = limit.or_else(when_full) else { return Room::Free };
-        if view.is_full_for_copies(CopyReserve::Least) {
+        // Only moves bring new blocks. A merge that borrows room has its block already.
+        let has_moves = !self.shared.lineages.map().moves.is_empty();
+        if view.is_full_for_copies(CopyReserve::Least)
+            && (has_moves || !view.has_spare_unit(CopyReserve::Least))
+        {
             Room::None
         } else if view.is_full_for_copies(CopyReserve::Small) {
             Room::Scarce
@@ -486,9 +490,9 @@ impl Context<'_> {
 
     pub fn read_into(&mut self, store: StoreId, job: ReadJob, buffer: BufferMut) {
         let (group, key, pages) = (job.group, job.key, job.pages);
-        let client = job.purpose.client();
+        let (client, is_part) = (job.purpose.client(), matches!(job.purpose, ReadPurpose::Part { .. }));
         let token = self.shared.add_token(Token::Read(job));
-        self.out.push(Action::Read { store, token, client, group, key, pages, buffer });
+        self.out.push(Action::Read { store, token, client, group, key, pages, buffer, is_part });
     }
 
     /// Records how long a stage took that began at `since_ns`.

@@ -16,6 +16,7 @@ use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{Epoch, GroupId, Lineage, NodeId, PoolId, StoreId};
 use xsan_formats::map::ClusterMap;
+use xsan_formats::proto::UsageRequest;
 
 use super::action::{Action, Change, GroupOperation, Reply, RequestId, Served};
 use super::context::Stores;
@@ -132,6 +133,7 @@ impl Driver {
         if self.map.feature_level >= FeatureLevel::CHANGE_LOG {
             store.use_change_log();
         }
+        store.use_layers(&self.map);
         store.expect_cold_data(has_codes(&self.map));
         store.expect_partial_units(self.map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         let groups = recovered.groups.into_iter().map(|group| RecoveredGroup {
@@ -163,6 +165,7 @@ impl Driver {
             self.stores.0.values_mut().for_each(|store| store.set_policy(lineage, policy.clone()));
         }
         for store in self.stores.0.values_mut() {
+            store.use_layers(map);
             store.expect_cold_data(has_codes(map));
             store.expect_partial_units(map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         }
@@ -185,10 +188,10 @@ impl Driver {
         led.map(|(id, _)| *id).filter(|id| id.pool() == pool).collect()
     }
 
-    /// Asks for the space of all volumes and snapshots. `count_usage` returns the answer.
-    pub fn request_usage(&mut self, number: u64, now_ns: u64) {
+    /// Asks for the space of volumes and snapshots. `count_usage` returns the answer.
+    pub fn request_usage(&mut self, request: (u64, UsageRequest), now_ns: u64) {
         let led = self.replication.groups.iter().filter(|(_, group)| matches!(group, Group::Primary(_)));
-        self.usage.on_request(number, led.map(|(id, _)| *id), now_ns);
+        self.usage.on_request(request, led.map(|(id, _)| *id), now_ns);
     }
 
     /// Does one slice of counting. Returns a part of an answer, and the time until the next slice if work is left.
@@ -259,8 +262,8 @@ impl Driver {
                 withdrawn.push((group, self.stores.get(store).withdraw(group)));
             }
             Action::Apply { store, group, through } => self.stores.get(store).apply(group, through),
-            Action::Read { store, token, client, group, key, pages, buffer } => {
-                self.stores.get(store).read(token, client, group, key, pages, buffer);
+            Action::Read { store, token, client, group, key, pages, buffer, is_part } => {
+                self.stores.get(store).read_part(token, client, (group, key, pages), buffer, is_part);
             }
             Action::Flush { store, token } => self.stores.get(store).flush(token),
             Action::Repair { store, token, group, key, pages, data } => {
@@ -386,8 +389,7 @@ fn has_codes(map: &ClusterMap) -> bool {
 /// The policies of the lineages whose volumes or moves differ between two maps.
 fn changed_policies(before: &ClusterMap, map: &ClusterMap) -> impl Iterator<Item = (Lineage, LineagePolicy)> {
     let changes = map.volumes.changes_since(&before.volumes);
-    let changes =
-        changes.filter(|(old, new)| old.zip(*new).is_none_or(|(old, new)| !new.has_only_other_clients(old)));
+    let changes = changes.filter(|(old, new)| LineagePolicy::may_change(map, *old, *new));
     let volumes = changes.flat_map(|(old, new)| old.into_iter().chain(new));
     let mut lineages: BTreeSet<Lineage> = volumes.map(|volume| volume.lineage).collect();
     for item in before.moves.diff(&map.moves) {

@@ -343,20 +343,19 @@ impl Follower {
     /// A learner needs the room for missing units, and an acting member needs it for clients' writes.
     fn store_flags(&self, context: &Context<'_>) -> u16 {
         let view = context.stores.view(self.replica.store);
-        let is_full = match self.role {
-            Role::Learner => view.is_full_for_copies(self.copy_reserve(context)),
-            _ => view.is_full(),
+        let level = context.shared.lineages.map().feature_level;
+        let full = match self.role {
+            Role::Learner if view.is_full_for_copies(self.copy_reserve(context)) => flags::STORE_FULL,
+            Role::Learner => 0,
+            _ if view.is_full() => flags::STORE_FULL,
+            _ if !view.awaits_room() => 0,
+            _ if level < FeatureLevel::PASSING_SHORTAGES => flags::STORE_FULL,
+            _ => flags::STORE_FULL | flags::PASSING,
         };
         let stable = if context.is_stable(self.replica.store) { flags::STABLE } else { 0 };
-        let lineages = &context.shared.lineages;
-        let is_packing = lineages.fill_limit_percent().is_some()
-            && lineages.map().feature_level >= FeatureLevel::GUARDS
-            && view.is_packing_behind();
-        let packing = if is_packing { flags::PACKING } else { 0 };
-        stable
-            | packing
-            | context.room(self.replica.store).to_flags()
-            | if is_full { flags::STORE_FULL } else { 0 }
+        let packing =
+            if level >= FeatureLevel::GUARDS && view.is_packing_behind() { flags::PACKING } else { 0 };
+        stable | packing | full | context.room(self.replica.store).to_flags()
     }
 
     /// Memory that a learner's entries hold, and whether its journal is late with them.

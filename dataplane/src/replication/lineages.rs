@@ -9,8 +9,8 @@
 //! - A layer has a higher number than its parent.
 
 mod space;
+mod tree;
 
-use crate::hash::DeterministicMap;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +18,13 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use xsan_formats::error::Code;
 use xsan_formats::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
-use xsan_formats::map::{ClusterMap, MOVED, Merge, MoveStage, Room, Volume};
+use xsan_formats::map::{ClusterMap, Frozen, LayerChange, Merges, MoveStage, Room, Volume};
 use xsan_formats::mutation::Mutation;
 
+use crate::hash::{DeterministicMap, shrink_if_sparse};
 pub(super) use space::Units;
+use tree::Part;
+pub(super) use tree::{LayerTree, Truncation, View};
 
 /// All lineages of a map.
 #[derive(Debug, Default)]
@@ -29,7 +32,8 @@ pub(super) struct Lineages {
     map: ClusterMap,
     /// Lineages that a volume uses, or one of their layers.
     states: DeterministicMap<Lineage, LineageState>,
-    /// Lineages with a layer that is to be merged into the one below, and those that move to another pool.
+    merges: Merges,
+    /// Lineages that move to another pool, or have a volume whose data behind its end is being erased.
     emptying: BTreeSet<Lineage>,
     /// Number of lineages that have a [`LayerTree`].
     tree_count: usize,
@@ -41,16 +45,28 @@ struct LineageState {
     /// A volume uses it.
     is_used: bool,
     tree: Option<Arc<LayerTree>>,
-    /// The valid tokens in order, each with the handle of its volume or snapshot.
-    tokens: Vec<(FencingToken, VolumeHandle)>,
+    /// The valid tokens, each with the handle of its volume or snapshot.
+    tokens: DeterministicMap<FencingToken, VolumeHandle>,
+}
+
+/// The difference of one lineage between two maps.
+#[derive(Default)]
+struct Difference<'a> {
+    old: Vec<&'a Volume>,
+    new: Vec<&'a Volume>,
+    layers: Vec<LayerChange>,
+    /// Its move has changed, or the data that moves.
+    has_moved: bool,
 }
 
 /// The meaning of a newer map for the layers.
 #[derive(Debug, Default)]
 pub(super) struct LineageChanges {
     pub is_any: bool,
-    /// Something was deleted or is to be merged, so blocks must be searched.
+    /// A lineage was deleted, moves or shrinks, so all blocks must be searched.
     pub must_search: bool,
+    /// Layers that begin to merge, were removed, or may have units that only a deleted snapshot has read.
+    pub layers: BTreeSet<(Lineage, Layer)>,
     /// Lineages whose move was reversed: their blocks no longer leave, and others come back.
     pub turned: Vec<Lineage>,
     /// Freezes that begin, each by its first map.
@@ -59,142 +75,36 @@ pub(super) struct LineageChanges {
     pub thawed: Vec<MapVersion>,
 }
 
-/// The layers of a lineage that had snapshots, and its volumes and snapshots.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct LayerTree {
-    /// In the order of their numbers.
-    layers: Vec<Generation>,
-    /// In the order of their handles.
-    views: Vec<View>,
-    merge: Option<Merge>,
-    /// The blocks of the lineage move to another pool.
-    is_moving: bool,
-    /// The move is being reversed.
-    is_turning: bool,
-    /// Present if only some of the volumes move.
-    part: Option<Part>,
-    /// The volumes whose data behind their end is to be erased.
-    truncations: Vec<Truncation>,
-}
-
-/// The part of a lineage that leaves it.
-#[derive(Debug, PartialEq)]
-struct Part {
-    /// The layer that marks its blocks as moved.
-    marks: Layer,
-    /// The layers that its volumes and snapshots read.
-    layers: BTreeSet<Layer>,
-}
-
-/// A volume that must have no data behind its end.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Truncation {
-    pub handle: VolumeHandle,
-    pub size_bytes: u64,
-    since: MapVersion,
-}
-
-/// One layer of a lineage.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Generation {
-    layer: Layer,
-    /// The layers above this one have their `first` in `first..end`.
-    first: u32,
-    end: u32,
-    /// Volumes and snapshots whose top is this layer.
-    tops: u32,
-    /// Volumes and snapshots that may read this layer.
-    views: u32,
-    /// The XOR of the top layers of these views. With one view, it is the top of that view.
-    views_xor: u32,
-    /// The index of the parent in `LayerTree::layers`.
-    parent: Option<u32>,
-}
-
-/// A volume or snapshot.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct View {
-    pub handle: VolumeHandle,
-    pub top: Layer,
-    pub is_snapshot: bool,
-    pub is_leaving: bool,
-    /// The first map of the snapshot that is being taken.
-    pub frozen_since: Option<MapVersion>,
-}
-
 impl Lineages {
-    /// Takes over a newer map. The effort depends on the lineages that have changed in more than their clients.
+    /// Takes over a newer map. The effort depends on its changes, and on the size of a lineage only if that moves.
     pub fn update(&mut self, map: &ClusterMap) -> LineageChanges {
         let before = std::mem::replace(&mut self.map, map.clone());
-        let (mut concerned, mut changes) = (BTreeSet::new(), LineageChanges::default());
-        let mut reopened = Vec::new();
-        for (old, new) in map.volumes.changes_since(&before.volumes) {
-            if let Some((old, new)) = old.zip(new)
-                && new.has_only_other_clients(old)
-                && !map.moves.contains_key(&new.lineage)
-            {
-                reopened.push((old, new));
-                continue;
-            }
-            concerned.extend(old.into_iter().chain(new).map(|volume| volume.lineage));
-            let [old, new] = [old, new].map(|volume| Some(volume?.frozen?.since));
-            if old != new {
-                changes.thawed.extend(old);
-                changes.frozen.extend(new);
-            }
-        }
-        for item in before.layers.diff(&map.layers) {
-            let (DiffItem::Add((lineage, _), _)
-            | DiffItem::Update { new: ((lineage, _), _), .. }
-            | DiffItem::Remove((lineage, _), _)) = item;
-            concerned.insert(*lineage);
-        }
         let ends = |map: &ClusterMap| (map.lineage_end, map.layer_end);
-        for item in before.moves.diff(&map.moves) {
-            let (DiffItem::Add(from, one)
-            | DiffItem::Update { new: (from, one), .. }
-            | DiffItem::Remove(from, one)) = item;
-            concerned.extend([*from, one.to]);
-        }
-        // The data of a moving lineage has the same volumes and layers in both pools.
-        let copies: Vec<Lineage> =
-            concerned.iter().filter_map(|lineage| Some(map.moves.get(lineage)?.to)).collect();
-        concerned.extend(copies);
-        changes.is_any = ends(&before) != ends(map);
-        for (old, new) in reopened.into_iter().filter(|(_, new)| !concerned.contains(&new.lineage)) {
-            let state = self.states.get_mut(&new.lineage);
-            changes.is_any |= state.is_some_and(|state| state.replace_tokens(old, new));
-        }
-        for lineage in concerned {
-            let old = self.states.remove(&lineage).unwrap_or_default();
-            let new = LineageState::of(map, lineage, &old);
-            changes.is_any |= new != old;
-            // A lineage without volumes is deleted. The map may also have deleted only a view of it.
-            changes.must_search |= !new.is_used && lineage < map.lineage_end || new.lost_view_of(&old);
-            self.tree_count += usize::from(new.tree.is_some());
-            self.tree_count -= usize::from(old.tree.is_some());
-            let merge_of = |state: &LineageState| state.tree.as_ref().and_then(|tree| tree.merge);
-            let is_moving = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.is_moving);
-            changes.must_search |= merge_of(&new).is_some() && merge_of(&old) != merge_of(&new);
-            changes.must_search |= is_moving(&new) && !is_moving(&old);
-            // The copy of a clone has units that only its family has read.
-            let was_part = before.moves.to(lineage).is_some_and(|(_, one)| one.marks.is_some());
-            changes.must_search |= was_part && map.copied_from(lineage).is_none();
-            let is_turning = |line: &LineageState| line.tree.as_ref().is_some_and(|tree| tree.is_turning);
-            changes.must_search |= is_turning(&new) != is_turning(&old);
-            changes.must_search |= new.truncations().iter().any(|one| !old.truncations().contains(one));
-            if is_moving(&old) && map.copied_from(lineage).is_some() {
-                changes.turned.push(lineage);
+        let layers = BTreeSet::from_iter(self.merges.update(map));
+        let is_any = ends(&before) != ends(map) || !layers.is_empty();
+        let mut changes = LineageChanges { is_any, layers, ..LineageChanges::default() };
+        for (lineage, difference) in differences(&before, map, &mut changes) {
+            let mut state = self.states.remove(&lineage).unwrap_or_default();
+            self.tree_count -= usize::from(state.tree.is_some());
+            let has_layers = |map: &ClusterMap| map.layers.contains_key(&(lineage, Layer(0)));
+            if !difference.has_moved && has_layers(&before) && has_layers(map) && state.is_used {
+                state.change(lineage, (&before, map), &difference, &mut changes);
+            } else {
+                let new = LineageState::of(map, lineage, &state);
+                new.compare(&state, lineage, (&before, map), &mut changes);
+                state = new;
             }
-            if merge_of(&new).is_some() || is_moving(&new) || !new.truncations().is_empty() {
+            self.tree_count += usize::from(state.tree.is_some());
+            if state.is_moving() || !state.truncations().is_empty() {
                 self.emptying.insert(lineage);
             } else {
                 self.emptying.remove(&lineage);
             }
-            if new.is_used || new.tree.is_some() {
-                self.states.insert(lineage, new);
+            if state.is_used || state.tree.is_some() {
+                self.states.insert(lineage, state);
             }
         }
+        shrink_if_sparse(&mut self.states);
         changes
     }
 
@@ -204,12 +114,7 @@ impl Lineages {
     /// - 307 `Fenced`: the client's attachment has ended.
     /// - 301 `StaleEpoch`: only a newer map has the volume or the attachment.
     pub fn resolve(&self, lineage: Lineage, token: FencingToken) -> Result<VolumeHandle, Code> {
-        let state = self.states.get(&lineage);
-        let found = state.and_then(|state| {
-            let index = state.tokens.binary_search_by_key(&token, |(token, _)| *token).ok()?;
-            Some(state.tokens[index].1)
-        });
-        match found {
+        match self.states.get(&lineage).and_then(|state| state.tokens.get(&token).copied()) {
             Some(handle) => Ok(handle),
             None if self.map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Done) => {
                 Err(Code::Moved)
@@ -261,14 +166,35 @@ impl Lineages {
 
     /// Whether the control plane waits until some layer or lineage has no units any more.
     pub fn is_emptying(&self) -> bool {
-        !self.emptying.is_empty()
+        !self.emptying.is_empty() || self.merges.running().next().is_some()
     }
 
     /// Some lineage that loses a layer after the search, or has a volume whose data behind its end is being erased.
     pub fn shrinking_lineage(&self) -> Option<Lineage> {
-        let merges = |state: &LineageState| state.tree.as_ref().is_some_and(|tree| tree.merge.is_some());
-        let shrinks = |state: &LineageState| merges(state) || !state.truncations().is_empty();
-        self.emptying.iter().copied().find(|lineage| shrinks(&self.states[lineage]))
+        let merging = self.merges.running().next().map(|(lineage, ..)| lineage);
+        let is_truncated = |lineage: &Lineage| !self.states[lineage].truncations().is_empty();
+        merging.or_else(|| self.emptying.iter().copied().find(is_truncated))
+    }
+
+    pub const fn merges(&self) -> &Merges {
+        &self.merges
+    }
+
+    /// Keeps those of some `layers` that are above the layer of `key`. It may keep other later ones, too.
+    pub fn keep_above(&self, key: BlockKey, layers: &mut Vec<Layer>) {
+        layers.retain(|layer| *layer > key.layer);
+        let own = self.get(key.lineage).and_then(|tree| tree.generation(key.layer));
+        // Thousands of clones may have the block, and few layers are above that of a deleted snapshot.
+        if own.is_some_and(|own| (own.views as usize) < layers.len()) {
+            let source = self.map.copied_from(key.lineage).unwrap_or(key.lineage);
+            let (mut above, mut next) = (Vec::new(), vec![key.layer]);
+            while let Some(layer) = next.pop() {
+                next.extend(self.map.layers.children(source, layer));
+                above.extend(layers.binary_search(&layer).map(|_| layer));
+            }
+            above.sort_unstable();
+            *layers = above;
+        }
     }
 
     /// The lineage that the data of a moving lineage gets.
@@ -309,7 +235,7 @@ impl Lineages {
             self.map.volumes.of_lineage(from).next().and_then(|volume| self.map.pools.get(&volume.pool));
         let group = pool.and_then(|pool| self.map.groups.get(&pool.group_of(from, key.index)));
         let present = group.ok_or(Code::StaleEpoch)?.epoch;
-        let is_known = self.get(key.lineage).is_none_or(|tree| tree.generation(key.layer).is_some());
+        let is_known = self.get(key.lineage).is_none_or(|tree| tree.has_layer(key.layer));
         match epoch.cmp(&present) {
             Ordering::Greater => Err(Code::StaleEpoch),
             Ordering::Less if !Mutation::MovePlacedLate.is_on() => Err(Code::Fenced),
@@ -320,13 +246,71 @@ impl Lineages {
     }
 }
 
-/// The valid tokens of a volume or snapshot, each with its handle.
+/// The lineages that differ between two maps. Notes the freezes that begin and end.
+fn differences<'a>(
+    before: &'a ClusterMap,
+    map: &'a ClusterMap,
+    changes: &mut LineageChanges,
+) -> BTreeMap<Lineage, Difference<'a>> {
+    let mut all = BTreeMap::<_, Difference<'_>>::new();
+    for (old, new) in map.volumes.changes_since(&before.volumes) {
+        old.inspect(|old| all.entry(old.lineage).or_default().old.push(old));
+        new.inspect(|new| all.entry(new.lineage).or_default().new.push(new));
+        let [old, new] = [old, new].map(|volume| Some(volume?.frozen?.since));
+        if old != new {
+            changes.thawed.extend(old);
+            changes.frozen.extend(new);
+        }
+    }
+    for change in map.layers.changes_since(&before.layers) {
+        all.entry(change.lineage).or_default().layers.push(change);
+    }
+    let mut moved = Vec::new();
+    for item in before.moves.diff(&map.moves) {
+        let (DiffItem::Add(from, one)
+        | DiffItem::Update { new: (from, one), .. }
+        | DiffItem::Remove(from, one)) = item;
+        moved.extend([*from, one.to]);
+    }
+    // The data of a moving lineage has the same volumes and layers in both pools.
+    for (lineage, difference) in &all {
+        let Some(one) = map.moves.get(lineage) else { continue };
+        let moves = difference.old.iter().chain(&difference.new).any(|volume| map.move_of(volume).is_some());
+        moved.extend([*lineage, one.to].into_iter().filter(|_| moves));
+    }
+    moved.into_iter().for_each(|lineage| all.entry(lineage).or_default().has_moved = true);
+    all
+}
+
+/// The view of a volume or snapshot. A snapshot that is being taken has one too: writes continue before the map lists it.
+fn views_of(map: &ClusterMap, volume: &Volume) -> impl Iterator<Item = View> + use<> {
+    let (is_snapshot, is_leaving) = (volume.snapshot_of.is_some(), volume.is_leaving);
+    let frozen_since = volume.frozen.map(|frozen| frozen.since);
+    let own = View { handle: volume.handle, top: volume.top, is_snapshot, is_leaving, frozen_since };
+    let frozen =
+        volume.frozen.zip(map.frozen_layer(volume)).filter(|_| !Mutation::FrozenLayerUnshared.is_on());
+    let taking = |(frozen, top): (Frozen, _)| View {
+        handle: frozen.snapshot,
+        top,
+        is_snapshot: true,
+        frozen_since: None,
+        ..own
+    };
+    [own].into_iter().chain(frozen.map(taking))
+}
+
+/// The valid tokens of a volume or snapshot, and of a snapshot that is being taken of it. Each comes with its handle.
 fn tokens_of(volume: &Volume, has_tree: bool) -> impl Iterator<Item = (FencingToken, VolumeHandle)> {
     // Without snapshots, all data is in layer 0.
     let handle = if has_tree { volume.handle } else { VolumeHandle::FIRST };
     let unlisted = volume.tokens.is_empty().then(|| volume.handle.as_token());
     let tokens = unlisted.into_iter().chain(volume.tokens.iter().copied()).chain(volume.path_tokens());
-    tokens.map(move |token| (token, handle))
+    let taking = volume.frozen.map(|frozen| (frozen.snapshot.as_token(), frozen.snapshot));
+    tokens.map(move |token| (token, handle)).chain(taking)
+}
+
+fn truncation_of(volume: &Volume) -> Option<Truncation> {
+    Some(Truncation { handle: volume.handle, size_bytes: volume.size_bytes, since: volume.erasing_since? })
 }
 
 impl LineageState {
@@ -337,77 +321,104 @@ impl LineageState {
         let is_moving = map.is_copying(lineage);
         let family = Vec::from_iter(map.readers(lineage));
         let volumes = || family.iter().copied();
-        let layers = map.layers.range((source, Layer(0))..=(source, Layer(u32::MAX)));
-        let mut parents: BTreeMap<Layer, Option<Layer>> =
-            layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
+        let mut parents = BTreeMap::from_iter(map.layers.of_lineage(source));
         let part = map.moves.get(&source).filter(|one| one.stage.is_split()).and_then(|one| {
             Some(Part { marks: one.marks?, layers: map.leaving_layers(source).into_keys().collect() })
         });
         if let Some(part) = part.as_ref().filter(|_| source != lineage) {
             parents.retain(|layer, _| part.layers.contains(layer));
         }
-        // A snapshot that is being taken already keeps its layer: writes continue before the map lists it.
-        let taking = volumes().filter(|_| !Mutation::FrozenLayerUnshared.is_on()).filter_map(|volume| {
-            let (handle, top) = (volume.frozen?.snapshot, map.frozen_layer(volume)?);
-            Some(View { handle, top, is_snapshot: true, is_leaving: volume.is_leaving, frozen_since: None })
-        });
-        let taking: Vec<View> = taking.collect();
-        let mut tokens: Vec<(FencingToken, VolumeHandle)> =
-            taking.iter().map(|view| (view.handle.as_token(), view.handle)).collect();
-        let view = |volume: &Volume| View {
-            handle: volume.handle,
-            top: volume.top,
-            is_snapshot: volume.snapshot_of.is_some(),
-            is_leaving: volume.is_leaving,
-            frozen_since: volume.frozen.map(|frozen| frozen.since),
-        };
-        let truncation = |volume: &Volume| {
-            Some(Truncation {
-                handle: volume.handle,
-                size_bytes: volume.size_bytes,
-                since: volume.erasing_since?,
-            })
-        };
-        let truncations: Vec<Truncation> = volumes().filter_map(truncation).collect();
+        let truncations: Vec<Truncation> = volumes().filter_map(truncation_of).collect();
         if (is_moving || !truncations.is_empty()) && parents.is_empty() {
             parents.insert(Layer(0), None);
         }
         let tree = (!parents.is_empty()).then(|| {
-            let merge = map.merge_of(lineage);
-            Arc::new(LayerTree {
-                merge,
-                is_moving,
-                is_turning: map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Turning),
-                part: part.filter(|_| is_moving),
-                truncations,
-                ..LayerTree::new(&parents, volumes().map(view).chain(taking).collect())
-            })
+            let mut tree = LayerTree::new(&parents, volumes().flat_map(|volume| views_of(map, volume)));
+            tree.is_turning = map.moves.get(&lineage).is_some_and(|one| one.stage == MoveStage::Turning);
+            (tree.is_moving, tree.part, tree.truncations) =
+                (is_moving, part.filter(|_| is_moving), truncations);
+            tree.version = old.tree.as_ref().map_or(map.version, |old| old.version);
+            if old.tree.as_deref() != Some(&tree) {
+                tree.version = map.version;
+            }
+            Arc::new(tree)
         });
-        tokens.extend(volumes().flat_map(|volume| tokens_of(volume, tree.is_some())));
+        let mut tokens: DeterministicMap<_, _> =
+            volumes().flat_map(|volume| tokens_of(volume, tree.is_some())).collect();
         if Mutation::FencedWriterKept.is_on() {
-            let is_there = |handle| tokens.iter().any(|(_, there)| *there == handle);
-            let kept: Vec<_> = old.tokens.iter().copied().filter(|(_, handle)| is_there(*handle)).collect();
-            tokens.extend(kept);
+            let handles = BTreeSet::from_iter(tokens.values().copied());
+            tokens.extend(old.tokens.iter().filter(|(_, handle)| handles.contains(handle)));
         }
-        tokens.sort_unstable();
-        tokens.dedup_by_key(|(token, _)| *token);
-        Self { is_used: volumes().next().is_some(), tree, tokens }
+        Self { is_used: !family.is_empty(), tree, tokens }
     }
 
-    /// Takes over the clients of one volume. Returns whether its tokens have changed.
-    fn replace_tokens(&mut self, old: &Volume, new: &Volume) -> bool {
-        let [old, new] = [old, new].map(|volume| BTreeSet::from_iter(tokens_of(volume, self.tree.is_some())));
-        for ended in old.difference(&new).filter(|_| !Mutation::FencedWriterKept.is_on()) {
-            if let Ok(index) = self.tokens.binary_search(ended) {
-                self.tokens.remove(index);
-            }
+    /// Notes what follows from a state that was built again.
+    fn compare(
+        &self,
+        old: &Self,
+        lineage: Lineage,
+        (before, map): (&ClusterMap, &ClusterMap),
+        changes: &mut LineageChanges,
+    ) {
+        changes.is_any |= self != old;
+        // A lineage without volumes is deleted. The map may also have deleted only a view of it.
+        changes.must_search |= !self.is_used && lineage < map.lineage_end || self.lost_view_of(old);
+        changes.must_search |= self.is_moving() && !old.is_moving();
+        // The copy of a clone has units that only its family has read.
+        let was_part = before.moves.to(lineage).is_some_and(|(_, one)| one.marks.is_some());
+        changes.must_search |= was_part && map.copied_from(lineage).is_none();
+        let is_turning = |state: &Self| state.tree.as_ref().is_some_and(|tree| tree.is_turning);
+        changes.must_search |= is_turning(self) != is_turning(old);
+        changes.must_search |= self.truncations().iter().any(|one| !old.truncations().contains(one));
+        if old.is_moving() && map.copied_from(lineage).is_some() {
+            changes.turned.push(lineage);
         }
-        for begun in new.difference(&old) {
-            if let Err(index) = self.tokens.binary_search(begun) {
-                self.tokens.insert(index, *begun);
-            }
+    }
+
+    /// Takes over the changes of a lineage that has layers in both maps.
+    fn change(
+        &mut self,
+        lineage: Lineage,
+        (before, map): (&ClusterMap, &ClusterMap),
+        difference: &Difference<'_>,
+        changes: &mut LineageChanges,
+    ) {
+        let Difference { old, new, layers, .. } = difference;
+        let [ended, begun] = [old, new]
+            .map(|volumes| BTreeSet::from_iter(volumes.iter().flat_map(|one| tokens_of(one, true))));
+        for (token, _) in ended.difference(&begun).filter(|_| !Mutation::FencedWriterKept.is_on()) {
+            self.tokens.remove(token);
         }
-        old != new
+        changes.is_any |= ended != begun;
+        self.tokens.extend(begun);
+        shrink_if_sparse(&mut self.tokens);
+        let [old_views, new_views] = [(before, old), (map, new)]
+            .map(|(map, volumes)| Vec::from_iter(volumes.iter().flat_map(|one| views_of(map, one))));
+        let [ended, begun] =
+            [old, new].map(|volumes| Vec::from_iter(volumes.iter().copied().filter_map(truncation_of)));
+        if old_views == new_views && ended == begun && layers.is_empty() {
+            return;
+        }
+        let tree = Arc::make_mut(self.tree.as_mut().expect("a lineage with layers has a tree"));
+        tree.change((&old_views, &new_views), layers);
+        tree.truncations.retain(|one| !ended.contains(one));
+        tree.truncations.extend(&begun);
+        (tree.version, changes.is_any) = (map.version, true);
+        let removed = layers.iter().filter(|change| change.new.is_none()).map(|change| change.layer);
+        let mut searched = BTreeSet::from_iter(removed);
+        for lost in old_views.iter().filter(|view| tree.view(view.handle).is_none()) {
+            // The next top below reads everything that the lost view has read there.
+            let chain = std::iter::successors(Some(lost.top), |layer| before.layers.parent(lineage, *layer));
+            searched.extend(chain.take_while(|layer| !tree.is_top(*layer)));
+        }
+        // The search of a move has rules for deleted layers, which `deleted` applies to whole lineages.
+        changes.must_search |= tree.is_moving && !searched.is_empty();
+        changes.must_search |= begun.iter().any(|one| !ended.contains(one));
+        changes.layers.extend(searched.into_iter().map(|layer| (lineage, layer)));
+    }
+
+    fn is_moving(&self) -> bool {
+        self.tree.as_ref().is_some_and(|tree| tree.is_moving)
     }
 
     fn truncations(&self) -> &[Truncation] {
@@ -417,175 +428,9 @@ impl LineageState {
     /// Whether `old` had a volume or snapshot, and layers, that do not exist any more.
     fn lost_view_of(&self, old: &Self) -> bool {
         old.tree.as_ref().is_some_and(|old| {
-            let is_lost = |now: &Arc<LayerTree>| old.views.iter().any(|view| now.view(view.handle).is_none());
+            let is_lost = |now: &Arc<LayerTree>| old.views().any(|view| now.view(view.handle).is_none());
             self.tree.as_ref().is_none_or(is_lost)
         })
-    }
-}
-
-impl LayerTree {
-    fn new(parents: &BTreeMap<Layer, Option<Layer>>, mut views: Vec<View>) -> Self {
-        views.sort_unstable_by_key(|view| view.handle);
-        let numbers: Vec<Layer> = parents.keys().copied().collect();
-        let index = |layer: Layer| numbers.binary_search(&layer).expect("the map lists every parent and top");
-        let parent: Vec<Option<usize>> = parents.values().map(|parent| parent.map(index)).collect();
-        let mut tops = vec![0; numbers.len()];
-        views.iter().for_each(|view| tops[index(view.top)] += 1);
-        let mut xors = vec![0; numbers.len()];
-        views.iter().for_each(|view| xors[index(view.top)] ^= view.top.0);
-        // Parents come first, so one pass from the end adds up everything above a layer.
-        let (mut sizes, mut seen_by) = (vec![1; numbers.len()], tops.clone());
-        for child in (0..numbers.len()).rev() {
-            if let Some(parent) = parent[child] {
-                sizes[parent] += sizes[child];
-                seen_by[parent] += seen_by[child];
-                xors[parent] ^= xors[child];
-            }
-        }
-        let (mut firsts, mut next_root) = (vec![0; numbers.len()], 0);
-        let mut next = vec![0; numbers.len()];
-        for layer in 0..numbers.len() {
-            let free = parent[layer].map_or(&mut next_root, |parent| &mut next[parent]);
-            firsts[layer] = *free;
-            *free += sizes[layer];
-            next[layer] = firsts[layer] + 1;
-        }
-        let generation = |index: usize| Generation {
-            layer: numbers[index],
-            first: firsts[index],
-            end: firsts[index] + sizes[index],
-            tops: tops[index],
-            views: seen_by[index],
-            views_xor: xors[index],
-            parent: parent[index].map(|parent| parent as u32),
-        };
-        Self { layers: (0..numbers.len()).map(generation).collect(), views, ..Self::default() }
-    }
-
-    fn generation(&self, layer: Layer) -> Option<&Generation> {
-        let index = self.layers.binary_search_by_key(&layer, |generation| generation.layer).ok()?;
-        Some(&self.layers[index])
-    }
-
-    /// The volume or snapshot with this handle.
-    pub fn view(&self, handle: VolumeHandle) -> Option<View> {
-        let index = self.views.binary_search_by_key(&handle, |view| view.handle).ok()?;
-        Some(self.views[index])
-    }
-
-    /// The top layer of a volume or snapshot.
-    pub fn top_of(&self, view: View) -> Generation {
-        *self.generation(view.top).expect("the map lists every top")
-    }
-
-    /// Whether `layer` is `above`, or one of the layers below it.
-    pub fn reaches(&self, above: &Generation, layer: Layer) -> bool {
-        self.generation(layer).is_some_and(|layer| (layer.first..layer.end).contains(&above.first))
-    }
-
-    /// The layers that only one of two views may read, in order. Without `other`, all layers of the first.
-    /// `None`: a view is unknown.
-    pub fn layers_apart(&self, handle: VolumeHandle, other: Option<VolumeHandle>) -> Option<Vec<Layer>> {
-        let top = self.top_of(self.view(handle)?);
-        let other = match other {
-            Some(other) => Some(self.top_of(self.view(other)?)),
-            None => None,
-        };
-        let is_apart = |layer: &Layer| {
-            self.reaches(&top, *layer) != other.is_some_and(|other| self.reaches(&other, *layer))
-        };
-        Some(self.layers.iter().map(|one| one.layer).filter(is_apart).collect())
-    }
-
-    /// Whether the blocks of the lineage move to another pool.
-    pub const fn is_moving(&self) -> bool {
-        self.is_moving
-    }
-
-    /// Whether the blocks of this volume or snapshot move.
-    pub fn moves_view(&self, view: View) -> bool {
-        self.is_moving && (self.part.is_none() || view.is_leaving || Mutation::FamilyFollowsMarks.is_on())
-    }
-
-    /// Whether a block moves if it has data in this layer.
-    pub fn moves_layer(&self, layer: Layer) -> bool {
-        self.part.as_ref().is_none_or(|part| part.layers.contains(&layer))
-    }
-
-    /// Whether only some volumes move, so that the lineage keeps their blocks.
-    pub const fn moves_part(&self) -> bool {
-        self.part.is_some()
-    }
-
-    /// The layer that marks a block as moved.
-    pub fn marks(&self) -> Layer {
-        self.part.as_ref().map_or(MOVED, |part| part.marks)
-    }
-
-    /// Whether the move is being reversed, so that no further block moves.
-    pub const fn is_turning(&self) -> bool {
-        self.is_turning
-    }
-
-    /// The volumes whose data behind their end is to be erased.
-    pub fn truncations(&self) -> &[Truncation] {
-        &self.truncations
-    }
-
-    /// Whether a volume or snapshot may read the layer.
-    pub fn has_layer(&self, layer: Layer) -> bool {
-        self.generation(layer).is_some()
-    }
-
-    /// Whether more than one volume or snapshot reads the layer.
-    pub fn is_shared(&self, layer: Layer) -> bool {
-        let views = self.generation(layer).map_or(0, |generation| generation.views);
-        views > 1 && !Mutation::SharedUnitWritten.is_on()
-    }
-
-    /// Whether `upper` builds on `lower`, and every volume and snapshot that reads `lower` also reads `upper`.
-    pub fn has_same_views(&self, upper: Layer, lower: Layer) -> bool {
-        let both = self.generation(upper).zip(self.generation(lower));
-        both.is_some_and(|(above, below)| self.reaches(above, lower) && above.views == below.views)
-    }
-
-    /// The layer that gets the units of `layer`.
-    pub fn merges_into(&self, layer: Layer) -> Option<Layer> {
-        self.merge.filter(|merge| merge.from == layer).map(|merge| merge.into)
-    }
-
-    /// Whether a volume or snapshot reads the layer before any other, and so needs all its units.
-    pub fn is_top(&self, layer: Layer) -> bool {
-        self.generation(layer).is_some_and(|generation| generation.tops > 0)
-    }
-
-    /// The units of `layer` that no volume and no snapshot reads.
-    ///
-    /// `held` lists the layers that have the block, in order, with a bit for each of their units.
-    pub fn unread_units(&self, layer: Layer, held: &[(Layer, u64)]) -> u64 {
-        let Some(own) = self.generation(layer) else { return 0 };
-        let units = held.iter().find(|(of, _)| *of == layer).map_or(0, |(_, units)| *units);
-        // The layers above that hide some of these units, without those that are hidden themselves.
-        let mut hiding: Vec<(&Generation, u64)> = Vec::new();
-        for (above, held) in held.iter().filter(|(above, _)| *above != layer) {
-            let Some(above) =
-                self.generation(*above).filter(|above| (own.first..own.end).contains(&above.first))
-            else {
-                continue;
-            };
-            let below = hiding.iter().filter(|(below, _)| (below.first..below.end).contains(&above.first));
-            let hidden = below.fold(0, |hidden, (_, units)| hidden | units);
-            hiding.push((above, held & units & !hidden));
-        }
-        let is_unread = |unit: &u32| {
-            let hides = |(_, units): &&(&Generation, u64)| units & (1 << unit) != 0;
-            let reads: u32 = hiding.iter().filter(hides).map(|(above, _)| above.views).sum();
-            reads >= own.views || Mutation::NeededUnitFreed.is_on() && reads > 0
-        };
-        (0..u64::BITS)
-            .filter(|unit| units & (1 << unit) != 0)
-            .filter(is_unread)
-            .fold(0, |all, unit| all | 1 << unit)
     }
 }
 

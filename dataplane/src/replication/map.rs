@@ -2,6 +2,7 @@
 //!
 //! Replicas that the map no longer places here become leftovers, which `reclaim` empties.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use xsan_formats::feature::FeatureLevel;
@@ -166,7 +167,8 @@ impl Replication {
     /// Takes over the layers of the map.
     /// Starts the search of `primary::deleted` if the map has deleted a volume or snapshot, or merges a layer.
     fn use_lineages(&mut self, map: &ClusterMap, stores: &dyn Stores, now_ns: u64, out: &mut Vec<Action>) {
-        let LineageChanges { is_any, must_search, turned, frozen, thawed } = self.shared.lineages.update(map);
+        let LineageChanges { is_any, must_search, layers, turned, frozen, thawed } =
+            self.shared.lineages.update(map);
         for since in thawed {
             self.end_hold(since, now_ns);
         }
@@ -174,10 +176,18 @@ impl Replication {
         if !is_any {
             return;
         }
+        let mut by_pool = BTreeMap::<_, Vec<_>>::new();
+        for layer @ (lineage, _) in layers {
+            let pool = map.volumes.of_lineage(lineage).next().map(|volume| volume.pool);
+            by_pool.entry(pool).or_default().push(layer);
+        }
         for primary in primaries(&mut self.groups) {
             let mut context = Context { shared: &mut self.shared, stores, now_ns, out };
             if must_search {
                 primary.search_for_deleted(&mut context);
+            }
+            if let Some(layers) = by_pool.get(&Some(primary.id.pool())) {
+                primary.search_layers(&mut context, layers);
             }
             turned.iter().for_each(|lineage| primary.on_move_turned(&mut context, *lineage));
             primary.on_layers_changed(&mut context);

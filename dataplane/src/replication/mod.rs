@@ -15,12 +15,12 @@
 //!
 //! Source: Lin et al., "PacificA", 2008, for leaving the configuration to a separate consensus.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use xsan_formats::error::Code;
-use xsan_formats::ids::{
-    GroupId, Incarnation, Lineage, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId,
-};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId};
+use xsan_formats::searched::Searched;
 use xsan_formats::wire::header::Opcode;
 
 mod absence;
@@ -373,22 +373,32 @@ impl Replication {
         flushed.collect()
     }
 
-    /// The map under which this node has searched all groups that it leads, and the lineages that still have work.
-    /// `None` unless layers are merged, or data is moved or erased.
-    pub fn searched(&self) -> Option<(MapVersion, BTreeSet<Lineage>)> {
-        if !self.shared.lineages.is_emptying() {
-            return None;
-        }
-        let (mut searched, mut lineages) = (0, BTreeSet::new());
-        for group in self.groups.values() {
+    /// How far this shard has searched the groups that it leads. Empty unless data is merged, moved or erased.
+    pub fn searched(&self) -> Searched {
+        let (lineages, mut all, mut searched) = (&self.shared.lineages, Searched::default(), 0);
+        for group in self.groups.values().take_while(|_| lineages.is_emptying()) {
             if let Group::Primary(primary) = group
                 && let Some(unfinished) = primary.unfinished()
             {
                 searched += 1;
-                lineages.extend(unfinished);
+                all.lineages.extend(unfinished);
+                all.layers.extend(
+                    primary.searched_layers().filter(|(of, layer)| lineages.merges().has(*of, *layer)),
+                );
             }
         }
-        self.map_version.filter(|_| searched == self.groups_to_lead).map(|version| (version, lineages))
+        if lineages.map().feature_level < FeatureLevel::JOINT_MERGES {
+            all.lineages.extend(all.layers.iter().map(|(lineage, _)| *lineage));
+        }
+        match self.map_version.filter(|_| lineages.is_emptying() && searched == self.groups_to_lead) {
+            Some(version) => Searched { version, ..all },
+            None => Searched::default(),
+        }
+    }
+
+    /// The layers of the whole cluster that wait for their merge.
+    pub fn merge_backlog(&self) -> usize {
+        self.shared.lineages.merges().backlog()
     }
 
     /// The running scrub, and the outcomes of finished scrubs.

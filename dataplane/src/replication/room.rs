@@ -9,6 +9,7 @@
 //! | replica of a group with too few members for I/O | the reserve | clients cannot even trim without it |
 //! | repair or merge that is packed again | the reserve; 97.5 % | it borrows little, and only for a moment |
 //! | completion that frees a packed unit below | the reserve, slowly | a deleted snapshot frees nothing without it |
+//! | merge of two partial units that are interleaved | the reserve, slowly | the same |
 //! | repair or merge that stays plain or hot | the fill limit; repairs in a pure tier its reserve | it grows |
 //!
 //! `ClusterMap::room_needed` decides for moves between pools.

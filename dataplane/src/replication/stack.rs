@@ -8,16 +8,15 @@ use xsan_formats::ids::{BlockKey, Layer, Seq, Version, VolumeHandle};
 use xsan_formats::units::{PAGES_PER_UNIT, PageRange};
 
 use super::context::Context;
-use super::lineages::{Generation, LayerTree, View};
+use super::lineages::{LayerTree, View};
 use super::replica::Replica;
 use crate::store::unit_bits;
 
-/// Some pages of a volume, and the layers of its lineage that may have units there.
+/// Some pages of a volume, and those of its layers that may have units there.
 pub(super) struct Stack {
     pub tree: Arc<LayerTree>,
     pub view: View,
-    top: Generation,
-    /// In order. Some may belong to other volumes.
+    /// Newest first, without layer 0.
     layers: Vec<Layer>,
 }
 
@@ -49,18 +48,19 @@ impl Replica {
         key: BlockKey,
         pages: PageRange,
     ) -> Stack {
-        let mut layers = context.stores.view(self.store).layers_with(self.group, key, pages);
+        let mut layers =
+            context.stores.view(self.store).layers_with(self.group, key, pages, &mut tree.chain(view.top));
         for entry in self.unseen(context.shared.turn) {
             let is_here = entry.key.lineage == key.lineage && entry.key.index == key.index;
             if is_here
                 && entry.key.layer != Layer(0)
-                && let Err(place) = layers.binary_search(&entry.key.layer)
+                && let Err(place) = layers.binary_search_by(|layer| entry.key.layer.cmp(layer))
+                && tree.reaches(view.top, entry.key.layer)
             {
                 layers.insert(place, entry.key.layer);
             }
         }
-        let top = tree.top_of(view);
-        Stack { tree, view, top, layers }
+        Stack { tree, view, layers }
     }
 
     /// The layers of the stack that have the unit after the entries up to `through`, newest first, with its versions.
@@ -73,11 +73,8 @@ impl Replica {
     ) -> impl Iterator<Item = (Layer, Version)> + 'a {
         let version = move |layer| self.unit_version_after(context, BlockKey { layer, ..key }, unit, through);
         // Most units are in one of the newest layers, so the others are rarely looked at.
-        let layers = stack.layers.iter().rev().copied().chain([Layer(0)]);
-        layers
-            .filter(|layer| stack.tree.reaches(&stack.top, *layer))
-            .map(move |layer| (layer, version(layer)))
-            .filter(|(_, version)| *version != Version::ZERO)
+        let layers = stack.layers.iter().copied().chain([Layer(0)]);
+        layers.map(move |layer| (layer, version(layer))).filter(|(_, version)| *version != Version::ZERO)
     }
 
     /// The layers of the stack that have some page of the unit after the entries up to `through`, newest first.

@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
-use std::sync::Arc;
 
-use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion};
-use xsan_formats::map::MOVED;
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, VolumeId};
+use xsan_formats::map::{ClusterMap, MOVED, Volume};
+use xsan_formats::proto::UsageRequest;
 use xsan_formats::units::UNIT_SIZE;
 
 use super::lineages::{LayerTree, Lineages, Units};
@@ -90,6 +90,7 @@ pub(super) struct Usage {
 #[derive(Debug)]
 struct Request {
     number: u64,
+    wanted: UsageRequest,
     /// The value of `Usage::checks` with which all groups were checked after the request.
     checks: u64,
     deadline_ns: u64,
@@ -110,7 +111,8 @@ struct Check {
 #[derive(Debug, Default)]
 struct Part {
     content: Option<ContentStamp>,
-    tree: Option<Arc<LayerTree>>,
+    /// The version of the layer tree.
+    tree: Option<MapVersion>,
     sums: Vec<(Layer, Units)>,
 }
 
@@ -120,19 +122,25 @@ struct Scan {
     group: GroupId,
     check: Check,
     after: Option<BlockKey>,
-    /// The lineage that is being counted, with its layer tree.
-    current: Option<(Lineage, Option<Arc<LayerTree>>)>,
+    /// The lineage that is being counted, with the version of its layer tree at the start.
+    current: Option<(Lineage, Option<MapVersion>)>,
     sums: BTreeMap<Layer, Units>,
 }
 
 impl Usage {
     /// - `groups`: all groups that this shard leads.
-    pub fn on_request(&mut self, number: u64, groups: impl Iterator<Item = GroupId>, now_ns: u64) {
+    pub fn on_request(
+        &mut self,
+        (number, wanted): (u64, UsageRequest),
+        groups: impl Iterator<Item = GroupId>,
+        now_ns: u64,
+    ) {
         let all = groups.chain(self.checked.keys().copied());
         self.waiting.extend(all.filter(|group| self.is_waiting.insert(*group)));
         let checks = self.checks + self.waiting.len() as u64 + u64::from(self.scan.is_some());
         self.requests.push_back(Request {
             number,
+            wanted,
             checks,
             deadline_ns: now_ns + REQUEST_WAIT_NS,
             reported: None,
@@ -241,7 +249,7 @@ impl Usage {
         if let Some((lineage, tree)) = scan.current.take() {
             if let Some((store, key)) = next.filter(|(_, key)| key.lineage == lineage) {
                 let block: Vec<LayerUnits> = store.units_from(group, key).collect();
-                count_block(tree.as_deref(), &block, &mut scan.sums);
+                count_block(lineages.get(lineage).map(|tree| &**tree), &block, &mut scan.sums);
                 // Several layers take about twice as long to count as to read.
                 work = (block.len() as u64 * (1 + u64::from(tree.is_some()))).max(1);
                 (scan.after, scan.current) = (Some(key), Some((lineage, tree)));
@@ -259,18 +267,17 @@ impl Usage {
                 self.end_check(group, scan.check);
                 return 0;
             };
-            let tree = lineages.get(lineage);
-            let is_valid = self.parts.get(&(group, lineage)).is_some_and(|part| {
-                store.is_some()
-                    && part.content == content
-                    && part.tree.as_ref().map(Arc::as_ptr) == tree.map(Arc::as_ptr)
-            });
+            let tree = lineages.get(lineage).map(|tree| tree.version);
+            let is_valid = self
+                .parts
+                .get(&(group, lineage))
+                .is_some_and(|part| store.is_some() && part.content == content && part.tree == tree);
             if is_valid {
                 scan.after = end_of(lineage);
             } else {
                 // A lower lineage may get its first block before the next slice.
                 scan.after = lineage.0.checked_sub(1).map(Lineage).and_then(end_of);
-                scan.current = Some((lineage, tree.cloned()));
+                scan.current = Some((lineage, tree));
             }
         }
         self.scan = Some(scan);
@@ -318,8 +325,10 @@ impl Usage {
             };
             request.reported = Some(stored);
             let tree = lineages.get(stored);
-            work += tree.map_or(1, |tree| tree.layer_count() as u64);
+            work += 1;
             let Some(lineage) = lineages.lineage_of_volumes(stored) else { continue };
+            let Some(volumes) = wanted_volumes(lineages.map(), lineage, request.wanted) else { continue };
+            work += volumes.len() as u64;
             let sums = self
                 .totals
                 .range((stored, Layer(0))..=(stored, MOVED))
@@ -332,9 +341,14 @@ impl Usage {
             let of_layers = sums
                 .clone()
                 .map(|(layer, units)| (layer, if Some(layer) == marks { units.added } else { units.stored }));
-            let of_layers = of_layers.filter(|(_, units)| tree.is_some() && *units > 0);
+            let of_layers = of_layers.filter(|(_, units)| {
+                tree.is_some() && *units > 0 && request.wanted == UsageRequest::default()
+            });
             let tops = match tree {
-                Some(tree) => tree.units_of_tops(sums),
+                Some(tree) => tree.units_of_tops(
+                    volumes.iter().filter_map(|volume| Some(tree.view(volume.handle)?.top)).collect(),
+                    |layer| self.totals.get(&(stored, layer)).copied().unwrap_or_default(),
+                ),
                 None => sums.take(1).map(|(layer, units)| (layer, units.added, units.alone)).collect(),
             };
             // Counts from before a change of the layers may be inconsistent.
@@ -357,6 +371,20 @@ impl Usage {
         self.requests.push_front(request);
         UsagePart { number, layers, stored: totals, held, groups: None }
     }
+}
+
+/// The volumes and snapshots of a lineage that a request asks for. `None`: it does not ask for the lineage.
+fn wanted_volumes(map: &ClusterMap, lineage: Lineage, wanted: UsageRequest) -> Option<Vec<&Volume>> {
+    let UsageRequest { first_volume, last_volume, skips_snapshots } = wanted;
+    let is_wanted =
+        |volume: &&Volume| last_volume == 0 || (first_volume..=last_volume).contains(&volume.id.0);
+    let volumes = match last_volume != 0 && first_volume == last_volume {
+        true => Vec::from_iter(map.volumes.get(&VolumeId(first_volume)).filter(|one| one.lineage == lineage)),
+        false => map.volumes.writable_of(lineage).filter(is_wanted).collect(),
+    };
+    let snapshots =
+        volumes.iter().take_while(|_| !skips_snapshots).flat_map(|one| map.volumes.made_from(one.id));
+    (!volumes.is_empty()).then(|| snapshots.chain(volumes.iter().copied()).collect())
 }
 
 /// Adds all layers of one block to the sums of its lineage.

@@ -3,7 +3,7 @@
 //! The shard's turn drives it, and other shards reach it by messages. Knows no group, store or socket.
 //! It passes each question of the control process to every shard and combines their reports into one answer.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +14,7 @@ use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersio
 use xsan_formats::map::{ClusterMap, MapError, Volume};
 use xsan_formats::proto::link_message::Body;
 use xsan_formats::proto::{self, LinkMessage};
+use xsan_formats::searched::Searched;
 
 use super::devices::{DeviceCommand, DeviceNews};
 use super::link::{LinkEvent, LinkSender};
@@ -97,8 +98,7 @@ pub struct Control {
     usage: UsageRequests,
     /// Used space of every store, as last reported by its shard.
     space: BTreeMap<u64, proto::StoreSpace>,
-    /// See `proto::SpaceReport`.
-    searched: (u64, BTreeSet<u64>),
+    searched: Searched,
     /// The linked control process does not have the latest values of `space` or `searched`.
     space_pending: bool,
     /// The last map of the control process.
@@ -240,10 +240,10 @@ impl Control {
         Outcome::Ask { number, question }
     }
 
-    fn ask_usage(&mut self, request_id: u64) -> Outcome {
+    fn ask_usage(&mut self, request_id: u64, wanted: proto::UsageRequest) -> Outcome {
         let number = self.number();
         if self.usage.add(number, request_id, self.shard_count) {
-            return self.to_all(|| Message::CountUsage(number));
+            return self.to_all(|| Message::CountUsage(number, wanted));
         }
         self.send(request_id, failure(Code::Busy));
         Outcome::Nothing
@@ -349,7 +349,7 @@ impl Control {
                 self.send(request_id, Body::QuotaReports(reports));
                 Outcome::Nothing
             }
-            Some(Body::UsageRequest(_)) => self.ask_usage(request_id),
+            Some(Body::UsageRequest(wanted)) => self.ask_usage(request_id, wanted),
             Some(Body::Thaw(thaw)) => self.to_all(|| Message::Thaw(MapVersion(thaw.since))),
             Some(Body::BlockQuery(query)) => {
                 let Ok(index) = u32::try_from(query.block_index) else { return Outcome::Nothing };
@@ -455,20 +455,19 @@ impl Control {
 
     /// Sends the used space of all stores if any of it has changed or the control process is new.
     fn send_space(&mut self, reports: &mut [Report]) {
-        let mut searched = (u64::MAX, BTreeSet::new());
+        let mut statuses = Vec::new();
         for report in reports {
             let Report::Status(status, space) = report else { return };
-            searched.0 = searched.0.min(status.searched);
-            searched.1.extend(&status.unfinished);
+            statuses.push(&**status);
             self.space_pending |= !space.is_empty();
             self.space.extend(space.drain(..).map(|store| (store.store, store)));
         }
+        let searched = Searched::of_shards(statuses.into_iter());
         self.space_pending |= searched != self.searched;
         self.searched = searched;
         if self.space_pending && !self.space.is_empty() {
             let stores = self.space.values().cloned().collect();
-            let report =
-                proto::SpaceReport::new(stores, self.searched.0, self.searched.1.iter().copied().collect());
+            let report = proto::SpaceReport::new(stores, &self.searched);
             self.space_pending = !self.send(0, Body::Space(report));
         }
     }
@@ -554,6 +553,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.nvme_stranded.extend(one.nvme_stranded);
     all.searched = all.searched.min(one.searched);
     all.unfinished.extend(&one.unfinished);
+    all.merge_backlog = all.merge_backlog.max(one.merge_backlog);
 }
 
 #[cfg(test)]

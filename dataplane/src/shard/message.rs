@@ -95,7 +95,7 @@ pub enum Message {
         report: Box<Report>,
     },
     /// From shard 0: count the space of all volumes and snapshots, for the request with this number.
-    CountUsage(u64),
+    CountUsage(u64, proto::UsageRequest),
     /// To shard 0: a part of the answer.
     Usage(UsagePart),
     /// From shard 0: all groups to scrub, including those of other shards, and the speed limit.

@@ -150,7 +150,6 @@ impl Shard {
         });
         let stats = self.stats.borrow();
         let refused = stats.volumes.refused_lately(os::boottime_ns()).map(|(volume, age)| (volume.0, age));
-        let (searched, unfinished) = self.driver.replication.searched().unwrap_or_default();
         let mut status = proto::DataStatus {
             map_version: self.map.version.0,
             stores: open.chain(self.broken_stores.iter().map(BrokenStore::message)).collect(),
@@ -177,13 +176,12 @@ impl Shard {
             refused_seconds_ago: refused.collect(),
             waits: self.client.waiting_requests(),
             directory_problem: self.failures.problem().unwrap_or_default(),
-            searched: searched.0,
-            unfinished: unfinished.into_iter().map(|lineage| lineage.0).collect(),
+            merge_backlog: self.driver.replication.merge_backlog() as u64,
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
             unlocked_buffers: self.ring.as_ref().and_then(|ring| ring.unlocked()).map(str::to_owned),
             no_io_uring: self.no_io_uring.as_ref().map(|no| format!("{}; {}", no.cause, no.remedy)),
             // Shard 0 adds the open volumes of all shards.
-            ..proto::DataStatus::default()
+            ..self.driver.replication.searched().to_status()
         };
         if self.control.is_some() {
             self.nvme.report(&mut status);
@@ -332,7 +330,7 @@ impl Devices {
             device: self.path.clone(),
             media: self.media.word().to_owned(),
             capacity_bytes: status.capacity_bytes,
-            used_bytes: status.used_bytes,
+            used_bytes: status.scarcest_bytes,
             journal_bytes: status.journal_bytes,
             journal_used_bytes: status.journal_used_bytes,
             failed: status.failed,

@@ -558,7 +558,7 @@ impl Shard {
                 let gateway = self.gateway.clone();
                 spawn(async move { gateway.renew(volume).await });
             }
-            Message::CountUsage(number) => self.request_usage(number),
+            Message::CountUsage(number, wanted) => self.request_usage(number, wanted),
             Message::Client(client) => self.gateway.serve_client(client),
             Message::NvmeClient(client) => self.nvme.serve_client(client),
             Message::NvmeTable(table) => self.nvme.on_table(table),

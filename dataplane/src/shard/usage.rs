@@ -17,8 +17,8 @@ use crate::replication::{LayerUsage, StoredUsage, UsagePart};
 const REQUESTS_MAX: usize = 64;
 
 impl Shard {
-    pub(super) fn request_usage(&mut self, number: u64) {
-        self.driver.request_usage(number, os::boottime_ns());
+    pub(super) fn request_usage(&mut self, number: u64, wanted: proto::UsageRequest) {
+        self.driver.request_usage((number, wanted), os::boottime_ns());
         if !std::mem::replace(&mut self.is_counting, true) {
             self.handle.push(Event::CountUsage);
         }

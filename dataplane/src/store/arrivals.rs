@@ -1,4 +1,4 @@
-//! Arrivals: units that copies have brought, and that `pack` compresses at once if their lineage has a codec.
+//! Arrivals: units that copies have brought, and that `pack` compresses or interleaves at once.
 //!
 //! Resyncs, moves, merges, fragments and repairs all bring plain data, which may be many times as large as its source.
 //!
@@ -21,6 +21,7 @@ use xsan_formats::units::PageRange;
 use super::Entry;
 use super::engine::Store;
 use super::index::Change;
+use super::interleave::is_sparse;
 use super::policies::Policies;
 
 /// A block is due when none of its units has arrived for this long.
@@ -32,14 +33,14 @@ const CAPACITY_PART: u32 = 32;
 const SPARE_PART: u32 = 8;
 /// Bounds of the allowed backlog: 512 KiB and 256 MiB.
 const BACKLOG_UNITS: (u32, u32) = (8, 4096);
-/// `previous_last` of an entry with copied data. Whole units need no previous version, so all releases ignore it.
+/// `previous_last` of an entry with copied data. Whole units and entries of one unit do not use it, so all releases ignore it.
 const COPIED: Version = Version::UNKNOWN;
 
 impl Entry {
-    /// Marks an entry of whole units as a copy of stored data.
+    /// Marks an entry of whole units, or of a part of one, as a copy of stored data.
     #[must_use]
     pub fn into_copy(self) -> Self {
-        assert!(self.pages.is_whole_units());
+        assert!(self.pages.is_whole_units() || self.pages.units().count() == 1);
         Self { previous_last: COPIED, ..self }
     }
 }
@@ -70,8 +71,10 @@ impl Arrivals {
     /// The store has applied an entry.
     #[inline]
     pub fn on_entry(&mut self, policies: &Policies, change: &Change<'_>, now_ns: u64) {
-        if change.previous_last == COPIED && change.data.is_some() && change.pages.is_whole_units() {
-            self.note(policies, change.group, change.key, change.pages, now_ns);
+        let is_marked = || change.pages.is_whole_units() || change.pages.units().count() == 1;
+        if change.previous_last == COPIED && change.data.is_some() && is_marked() {
+            let is_sparse = is_sparse(change.previous_first);
+            self.note(policies, (change.group, change.key), (change.pages, is_sparse), now_ns);
         }
     }
 
@@ -79,12 +82,12 @@ impl Arrivals {
     pub fn note(
         &mut self,
         policies: &Policies,
-        group: GroupId,
-        key: BlockKey,
-        pages: PageRange,
+        (group, key): (GroupId, BlockKey),
+        (pages, is_sparse): (PageRange, bool),
         now_ns: u64,
     ) {
-        if policies.compression(key.lineage) == Compression::None {
+        if policies.compression(key.lineage) == Compression::None && !(is_sparse && policies.interleaves(key))
+        {
             return;
         }
         let known = self.blocks.iter().rposition(|one| (one.group, one.key) == (group, key));

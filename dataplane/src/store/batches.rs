@@ -9,6 +9,7 @@ use super::cold::{pages_of_push, previous_of_push, reservation_of_push};
 use super::engine::Store;
 use super::group::Group;
 use super::index::Change;
+use super::interleave::is_sparse;
 use super::journal::{BatchRecord, Item, Queued};
 use super::operations::DeviceOperation;
 use super::relog::RelogPlace;
@@ -122,9 +123,10 @@ impl Store {
                 };
                 index.apply(&change);
                 payloads.keep(&change, None, &index.replaced, pool);
-                if data.is_some() && policies.has_compression() {
+                if data.is_some() && (policies.has_compression() || is_sparse(change.version)) {
                     let fragment = index.get(group, key).and_then(|block| block.fragment(pages.first_unit()));
-                    arrivals.note(policies, group, key, fragment.map_or(pages, |(_, cell)| cell), now_ns);
+                    let pages = fragment.map_or(pages, |(_, cell)| cell);
+                    arrivals.note(policies, (group, key), (pages, is_sparse(change.version)), now_ns);
                 }
                 events.push(StoreEvent::Pushed { token });
             }

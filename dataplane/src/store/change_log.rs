@@ -24,15 +24,17 @@ use xsan_formats::disk::changes::{CHUNK_BYTES_MAX, change_bytes, chunk_bytes};
 use xsan_formats::disk::checkpoint::ChangeLogMark;
 use xsan_formats::units::PAGE_SIZE;
 
-/// The log takes the number of slots divided by this value, which is about 0.4 % of the device.
-/// A larger log holds more small blocks, and lets more changes of a block share one whole record.
-const SLOTS_DIVISOR: u32 = 8;
+/// The log takes a third of the slots, which is 1 % of the device. It then holds 1.7 small blocks for each capacity unit.
+/// The other slots still suffice for blocks with more than `SMALL_UNITS_MAX` units.
+const SLOTS_DIVISOR: u32 = 3;
+/// The same for a store that has too few slots for that, or has used them.
+const SLOTS_DIVISOR_SHORT: u32 = 8;
 const SLOTS_MIN: u32 = 8;
 /// Most slots of a log: 1 GiB.
 const SLOTS_MAX: u32 = 65_536;
 /// With more changed units, a whole record costs hardly more.
 const UNITS_MAX: u32 = 32;
-/// Most units of a small block. Larger blocks always find a slot: there is one for every 8 units of capacity.
+/// Most units of a small block. Larger blocks always find a slot: there is one for every 12 units of capacity.
 pub const SMALL_UNITS_MAX: u32 = 12;
 /// Stores with fewer slots have no small blocks: their log is too short.
 const SMALL_SLOTS_MIN: u32 = 64;
@@ -47,10 +49,13 @@ pub struct ChangeLog {
 }
 
 impl ChangeLog {
-    /// Number of slots for the log of a store with this many slots; `None` for a store that is too small.
-    pub fn slots_for(slot_count: u32) -> Option<u32> {
-        let slots = (slot_count / SLOTS_DIVISOR).clamp(SLOTS_MIN, SLOTS_MAX);
-        (slot_count >= 4 * slots).then_some(slots)
+    /// Number of slots for the log of a store with this many slots, of which the first `used` are taken.
+    /// `None` for a store that is too small.
+    pub fn slots_for(slot_count: u32, used: u32) -> Option<u32> {
+        let [long, short] = [SLOTS_DIVISOR, SLOTS_DIVISOR_SHORT]
+            .map(|divisor| (slot_count / divisor).clamp(SLOTS_MIN, SLOTS_MAX));
+        let has_room = slot_count >= long + used.max(2 * SMALL_SLOTS_MIN);
+        if has_room { Some(long) } else { (slot_count >= 4 * short).then_some(short) }
     }
 
     /// An empty log.
@@ -161,8 +166,9 @@ mod tests {
 
     #[test]
     fn tiny_stores_have_no_log() {
-        assert_eq!(ChangeLog::slots_for(31), None);
-        assert_eq!(ChangeLog::slots_for(32), Some(SLOTS_MIN));
-        assert_eq!(ChangeLog::slots_for(64_000), Some(8000));
+        assert_eq!(ChangeLog::slots_for(31, 0), None);
+        assert_eq!(ChangeLog::slots_for(32, 0), Some(SLOTS_MIN));
+        assert_eq!(ChangeLog::slots_for(60_000, 0), Some(20_000));
+        assert_eq!(ChangeLog::slots_for(64_000, 50_000), Some(8000));
     }
 }

@@ -363,7 +363,9 @@ impl Store {
         self.destage.runs = runs.into();
         let mut unpacks = Vec::new();
         for (block, snapshot) in self.destage.blocks.iter().enumerate() {
-            unpacks.extend(snapshot.unpacked.iter().map(|&(extent, pages)| Unpack { block, extent, pages }));
+            unpacks.extend(
+                snapshot.unpacked.iter().flat_map(|&(extent, pages)| Unpack::of(block, extent, pages)),
+            );
         }
         unpacks.sort_unstable_by_key(|unpack| unpack.extent.page());
         self.destage.unpacks = unpacks.into();
@@ -579,8 +581,9 @@ impl Store {
         assert!(self.destage.left == 0, "units are reused only when no record is being written");
         assert!(self.destage.copying.is_empty(), "units are reused only when no page is being copied");
         for snapshot in std::mem::take(&mut self.destage.blocks) {
-            if self.policies.has_compression()
-                && self.policies.compression(snapshot.record.key.lineage) != Compression::None
+            let key = snapshot.record.key;
+            if self.policies.has_compression() && self.policies.compression(key.lineage) != Compression::None
+                || self.policies.closed.has_snapshot(key)
             {
                 self.packer.mark(snapshot.id);
             }

@@ -235,7 +235,7 @@ impl Store {
     /// Starts to use the change log. Older releases cannot open the store from then on.
     pub fn use_change_log(&mut self) {
         if self.change_log.is_none()
-            && let Some(slots) = ChangeLog::slots_for(self.layout.slot_count())
+            && let Some(slots) = ChangeLog::slots_for(self.layout.slot_count(), self.slots.mark())
             && self.slots.give_up(slots)
         {
             self.change_log = Some(ChangeLog::new(slots));
@@ -274,7 +274,10 @@ impl Store {
             self.retry_stalled_reads();
             self.issue_repairs();
             // Each turn of a plain volume would pay for needless calls with misses of the processor's caches.
-            if self.policies.has_compression() || self.packer.needs_ticks() {
+            if self.has_new_snapshots() {
+                self.mark_new_snapshots();
+            }
+            if self.packer.has_work() {
                 self.step_packing();
             }
             self.step_destage();
@@ -282,6 +285,9 @@ impl Store {
             self.step_discards();
             if self.options.loads.is_some() {
                 self.expire_loads();
+            }
+            if !self.reads.parts.is_empty() {
+                self.issue_parts();
             }
             self.shares.issue_reads(&mut self.operations, self.options.is_rotational, self.now_ns);
             self.operations.all_unflushed().into_iter().for_each(|device| device.note_starts(self.now_ns));
@@ -302,7 +308,10 @@ impl Store {
         let has_changes =
             self.index.oldest_dirty().is_some() || self.destage.drain || self.placing.has_dropped_units();
         let retries_relog = self.relog_schedule.needs_ticks();
-        let has_upkeep = !self.repairs.are_done() || self.packer.needs_ticks() || self.discards.needs_ticks();
+        let has_upkeep = !self.repairs.are_done()
+            || self.packer.needs_ticks()
+            || self.has_new_snapshots()
+            || self.discards.needs_ticks();
         !self.failed && (is_busy || has_changes || retries_relog || has_upkeep || !self.ahead.is_empty())
     }
 
@@ -347,6 +356,12 @@ impl Store {
                     self.shares.on_read();
                 }
                 self.on_read(read, segment, result);
+            }
+            (DeviceOperation::JoinedRead { parts, is_queued }, result) => {
+                if is_queued {
+                    self.shares.on_read();
+                }
+                self.on_joined_read(parts, result);
             }
             (DeviceOperation::CacheFill { slot, generation }, result) => {
                 self.on_cache_filled(slot, generation, result)

@@ -281,7 +281,7 @@ impl Store {
             records: if role == Role::Capacity { layout.records } else { Extent::default() },
             units: if role == Role::Capacity { layout.units } else { Extent::default() },
             format: match parameters.part {
-                Some(_) => StoreFormat::Divided,
+                Some(_) => StoreFormat::Fifth,
                 None if parameters.is_extended => StoreFormat::Extended,
                 None => StoreFormat::First,
             },

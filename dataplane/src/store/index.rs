@@ -99,6 +99,8 @@ pub struct GroupUsage {
     pub units: u32,
     /// Number of blocks, excluding small blocks.
     pub blocks: u32,
+    /// The bytes of its small blocks in the change log.
+    pub small_bytes: u32,
 }
 
 /// Journal positions of the newest applied entry and of the newest applied push.
@@ -244,6 +246,40 @@ impl Index {
         layers.iter().map(|block| (block.layer, block.units))
     }
 
+    /// Those layers of a `chain` whose block may have one of these units. Both lists have the newest first.
+    ///
+    /// Thousands of clones may have the block, so the effort depends on the chain.
+    pub fn layers_with(
+        &self,
+        group: GroupId,
+        key: BlockKey,
+        units: u64,
+        chain: &mut dyn Iterator<Item = Layer>,
+    ) -> Vec<Layer> {
+        let mut rest = self.layers.get(&(group, key.lineage, key.index)).map_or(&[][..], Vec::as_slice);
+        let mut found = Vec::new();
+        while let Some(last) = rest.last()
+            && let Some(layer) = Iterator::find(&mut &mut *chain, |layer| *layer <= last.layer)
+        {
+            let (below, others) = rest.split_at(rest.partition_point(|block| block.layer < layer));
+            found.extend((others[0].layer == layer && others[0].units & units != 0).then_some(layer));
+            rest = below;
+        }
+        found
+    }
+
+    /// Keys of the blocks of one layer, in order.
+    pub fn keys_of_layer(
+        &self,
+        group: GroupId,
+        (lineage, layer): (Lineage, Layer),
+        after: Option<BlockIndex>,
+    ) -> impl Iterator<Item = BlockKey> {
+        let name = |index| (group, BlockKey { lineage, layer, index });
+        let keys = self.ordered.range(name(after.unwrap_or_default())..=name(BlockIndex(u32::MAX)));
+        keys.map(|(_, key)| *key).filter(move |key| Some(key.index) > after)
+    }
+
     /// Must follow each change that gives a block a unit for the first time.
     fn note_units(&mut self, id: u32) {
         let (&Block { group, key, .. }, mask) = (self.block(id), self.block(id).entries());
@@ -330,7 +366,13 @@ impl Index {
                 (Some(state), Some(checksums)) if state.packed & (1 << within) != 0 => {
                     let extent = block.extent(unit);
                     let (pages, codec) = (extent.packing.pages, extent.packing.codec);
-                    Place::Packed { page: extent.page(), pages, codec, checksum: checksums[within] }
+                    let (page, checksum) = (extent.page(), checksums[within]);
+                    match extent.packing.is_interleaved() {
+                        true => {
+                            Place::Capacity { page: page + extent.packing.place_of(within) as u64, checksum }
+                        }
+                        false => Place::Packed { page, pages, codec, checksum },
+                    }
                 }
                 (Some(state), None) if (state.present | state.packed) & (1 << within) != 0 => Place::Unloaded,
                 _ if block.stub(unit).is_some_and(|stub| stub.present() >> within & 1 == 1) => Place::Cold,
@@ -445,12 +487,18 @@ impl Index {
         let block = self.blocks[id as usize].as_mut().expect("ids in the index belong to existing blocks");
         let (group, was_small, before) = (block.group, block.slot == IN_LOG, block.small_units);
         (block.slot, block.small_units) = (IN_LOG, units as u8);
-        if was_small {
-            self.small_bytes -= change_bytes(before.into()) as u64;
-        } else {
-            self.change_usage(group, 0, -1);
-        }
-        self.small_bytes += change_bytes(units) as u64;
+        let before = if was_small { change_bytes(before.into()) } else { 0 };
+        self.change_small_bytes(group, change_bytes(units) as i32 - before as i32);
+        self.change_usage(group, 0, -i32::from(!was_small));
+    }
+
+    /// The group must keep a block, so that its entry in `usage` stays.
+    fn change_small_bytes(&mut self, group: GroupId, bytes: i32) {
+        let usage = self.usage.get_mut(&group).expect("the group has a block");
+        usage.small_bytes = usage.small_bytes.checked_add_signed(bytes).expect("each block is counted once");
+        self.small_bytes =
+            self.small_bytes.checked_add_signed(bytes.into()).expect("the sum counts the same");
+        self.usage_changes += u64::from(bytes != 0);
     }
 
     /// Gives a small block another slot, or none.
@@ -459,8 +507,8 @@ impl Index {
         assert!(block.slot == IN_LOG);
         let (group, units) = (block.group, block.small_units);
         block.slot = slot;
-        self.small_bytes -= change_bytes(units.into()) as u64;
         self.change_usage(group, 0, 1);
+        self.change_small_bytes(group, -(change_bytes(units.into()) as i32));
     }
 
     /// The numbers of all blocks, in the order of their creation.

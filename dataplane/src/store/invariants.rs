@@ -113,6 +113,10 @@ impl Store {
                     found.reads += 1;
                     found.queued_reads += usize::from(*is_queued);
                 }
+                DeviceOperation::JoinedRead { parts, is_queued } => {
+                    found.reads += parts.len();
+                    found.queued_reads += usize::from(*is_queued);
+                }
                 DeviceOperation::Discard { .. } => found.discards += 1,
                 DeviceOperation::PackWrite => found.pack_writes += 1,
                 DeviceOperation::Repair { .. } => found.repair_writes += 1,

@@ -122,11 +122,8 @@ impl Store {
             }
             (Step::Unit { record, unit, .. }, _) => {
                 let UnitRecord { capacity, packing, .. } = record.units[usize::from(*unit)];
-                let pages = if packing.pages == 0 { PAGES_PER_UNIT } else { packing.pages.into() };
-                (
-                    self.layout.unit_offset(capacity) + u64::from(packing.first) * PAGE_SIZE as u64,
-                    pages * PAGE_SIZE,
-                )
+                let span = packing.span();
+                (self.layout.unit_offset(capacity) + (span.start * PAGE_SIZE) as u64, span.len() * PAGE_SIZE)
             }
         };
         let Some(buffer) = self.pool.alloc(bytes) else { return self.loader.stalled.push_back(name) };
@@ -194,8 +191,8 @@ impl Store {
         Sheet::decode(&mut sheet, self.id, slot).ok()?.read(slot, &mut record).ok()?;
         let pages = u64::from(self.units.count()) * PAGES_PER_UNIT as u64;
         let is_inside = |unit: &UnitRecord| {
-            let length = (unit.packing.first + unit.packing.pages).max(1);
-            unit.present == 0 || u64::from(unit.capacity) * PAGES_PER_UNIT as u64 + u64::from(length) <= pages
+            let length = unit.packing.span().end as u64;
+            unit.present == 0 || u64::from(unit.capacity) * PAGES_PER_UNIT as u64 + length <= pages
         };
         record.units.iter().all(is_inside).then_some(record)
     }
@@ -241,7 +238,10 @@ impl Store {
 /// Replaces the digest of a unit with the checksums of its `stored` bytes. Returns whether they have this digest.
 fn rebuild(unit: &mut UnitRecord, stored: &[u8]) -> bool {
     let mut plain = Vec::new();
-    if unit.packing.pages != 0 {
+    if unit.packing.is_interleaved() {
+        plain.extend_from_slice(stored);
+        plain.rotate_left(unit.packing.place_of(0) * PAGE_SIZE);
+    } else if unit.packing.pages != 0 {
         plain.resize(UNIT_SIZE, 0);
         // The digest shows whether that has worked.
         _ = codec::unpack(unit.packing.codec, stored, &mut plain, 0..PAGES_PER_UNIT);

@@ -20,8 +20,10 @@ mod format;
 mod group;
 mod grow;
 mod index;
+mod interleave;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
+mod joined;
 mod journal;
 mod layout;
 mod loader;
@@ -62,6 +64,7 @@ pub use format::{
 };
 pub use grow::Growth;
 pub use index::{unit_bits, version_after};
+pub use interleave::is_sparse;
 pub use layout::{PLAIN_BYTES, plan_journal_slots};
 pub use memory::{BYTES_PER_INDEX_BYTE, StoreMemory};
 pub use policies::LineagePolicy;
@@ -277,9 +280,27 @@ pub trait StoreView {
     fn unit_versions(&self, group: GroupId, key: BlockKey) -> [Version; UNITS_PER_BLOCK];
     /// The layers above layer 0 that may have a block with this index, in order.
     fn layers(&self, group: GroupId, lineage: Lineage, index: BlockIndex) -> Vec<Layer>;
-    /// Like `layers`, but may leave out layers that have no unit of these pages.
-    fn layers_with(&self, group: GroupId, key: BlockKey, _pages: PageRange) -> Vec<Layer> {
-        self.layers(group, key.lineage, key.index)
+    /// Those layers of a `chain` above layer 0 that may have a unit of these pages. Both lists have the newest first.
+    fn layers_with(
+        &self,
+        group: GroupId,
+        key: BlockKey,
+        _pages: PageRange,
+        chain: &mut dyn Iterator<Item = Layer>,
+    ) -> Vec<Layer> {
+        let layers = self.layers(group, key.lineage, key.index);
+        chain.filter(|layer| layers.contains(layer)).collect()
+    }
+    /// Up to `max` blocks of one layer that hold data, in order.
+    fn blocks_of_layer(
+        &self,
+        group: GroupId,
+        layer: (Lineage, Layer),
+        after: Option<BlockIndex>,
+        max: usize,
+    ) -> Vec<BlockKey> {
+        let keys = self.blocks_after(group, None, usize::MAX).into_iter().map(|(key, _)| key);
+        keys.filter(|key| (key.lineage, key.layer) == layer && Some(key.index) > after).take(max).collect()
     }
     /// Lists up to `max` blocks of the group that hold data, with digests.
     /// The list is in key order and starts after `after`.
@@ -322,6 +343,18 @@ pub trait StoreView {
     /// Whether any store may have packed units of the lineage.
     fn may_be_packed(&self, _lineage: Lineage) -> bool {
         false
+    }
+    /// Whether stores interleave the sparse units of this block.
+    fn interleaves(&self, _key: BlockKey) -> bool {
+        false
+    }
+    /// Whether new data has to wait until destage has freed or recorded room. The store is not full then.
+    fn awaits_room(&self) -> bool {
+        false
+    }
+    /// Whether a unit of a block that exists would leave the reserve free.
+    fn has_spare_unit(&self, reserve: CopyReserve) -> bool {
+        !self.is_full_for_copies(reserve)
     }
     /// Whether the block has packed units here.
     fn is_packed(&self, _group: GroupId, _key: BlockKey) -> bool {

@@ -7,6 +7,7 @@
 use xsan_formats::ids::{BlockKey, GroupId};
 
 use super::destage::Unpack;
+use super::joined::Part;
 use super::unflushed::Unflushed;
 use crate::disk::buffers::BufferMut;
 use crate::hash::DeterministicMap;
@@ -25,6 +26,10 @@ pub(super) enum DeviceOperation {
         read: u64,
         segment: usize,
         /// It has waited for the share of its priority.
+        is_queued: bool,
+    },
+    JoinedRead {
+        parts: Vec<Part>,
         is_queued: bool,
     },
     CacheFill {

@@ -1,4 +1,5 @@
 //! Packing: compresses the units of a block that were not written for a while, and frees their plain capacity.
+//! Partial units of snapshots take the same steps without a codec: see `interleave`.
 //!
 //! Copied units count as cold at once, and come first: see `arrivals`. One block is packed at a time:
 //! 1. Read its cold units one by one, verify them, and compress them into memory. A turn packs at most one unit.
@@ -7,7 +8,7 @@
 //! 4. The next cycle flushes the capacity device, writes and flushes the block's record, and frees the old units.
 //!
 //! Invariants
-//! - Packed pages are never overwritten. A write to a packed unit needs a fresh unit: see `destage::unpack`.
+//! - Compressed pages are never overwritten. A write to a packed unit needs a fresh unit: see `destage::unpack`.
 //! - Nothing writes to the old units after step 3. So the old record stays true until the new one is stable.
 //! - Versions and checksums stay those of the plain data, so replication does not notice.
 //! - Nothing is packed before both superblocks have format 3.
@@ -16,6 +17,7 @@
 //! second unit. In a fragmented store, some pages at the ends of capacity units stay unused.
 
 use xsan_formats::checksum::Checksums;
+use xsan_formats::disk::StoreFormat;
 use xsan_formats::disk::block_record::Packing;
 use xsan_formats::ids::{BlockKey, GroupId};
 use xsan_formats::mutation::Mutation;
@@ -25,6 +27,7 @@ use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 use super::arrivals::{Arrival, Arrivals};
 use super::engine::Store;
 use super::index::{PackedUnit, Unit, bits};
+use super::interleave::{self, Plan};
 use super::operations::DeviceOperation;
 use super::read::Reader;
 use super::room::Reserve;
@@ -62,6 +65,7 @@ struct Candidate {
 struct Job {
     group: GroupId,
     key: BlockKey,
+    /// `None`: the units are interleaved.
     codec: Compression,
     /// A bit for each unit that is not read yet.
     unread: u64,
@@ -94,6 +98,8 @@ pub struct Packer {
     /// A bit for each block that may have units to pack, by its number in the index.
     marks: Vec<u64>,
     marks_all: bool,
+    /// Blocks were marked since the last sweep began.
+    has_marks: bool,
     /// The next block of the running sweep.
     sweep: Option<u32>,
     /// The period in which the last sweep began.
@@ -108,10 +114,15 @@ pub struct Packer {
 impl Packer {
     /// Lets the next sweep examine all blocks.
     pub const fn visit_all(&mut self) {
-        self.marks_all = true;
+        (self.marks_all, self.has_marks) = (true, true);
+    }
+
+    pub const fn has_work(&self) -> bool {
+        self.has_marks || self.needs_ticks()
     }
 
     pub fn mark(&mut self, id: u32) {
+        self.has_marks = true;
         self.marks.resize(self.marks.len().max(id as usize / 64 + 1), 0);
         self.marks[id as usize / 64] |= 1 << (id % 64);
     }
@@ -176,7 +187,9 @@ impl Store {
             if job.unread != 0 {
                 return self.read_next_unit(job);
             }
-            job.phase = Phase::Write(self.lay_out(&job));
+            let writing =
+                if job.codec == Compression::None { self.interleave(&job) } else { self.lay_out(&job) };
+            job.phase = Phase::Write(writing);
         }
         if let Phase::Write(writing) = &mut job.phase {
             self.write_packed(writing);
@@ -207,7 +220,7 @@ impl Store {
             let Arrival { group, key, units, .. } = arrival;
             let (Some(id), period) = (self.index.id_of(group, key), self.period() as u8) else { continue };
             self.index.block_mut(id).set_age(units, period, PERIODS + 1);
-            let Some(job) = self.examine(id) else { continue };
+            let Some(job) = self.examine(id, true) else { continue };
             // A job takes the first units if it lacks the room for all. The rest returns only if it has shrunk.
             arrival.units &= u64::MAX.unbounded_shl(u64::BITS - job.unread.leading_zeros());
             if job.unread & units != 0 {
@@ -226,11 +239,12 @@ impl Store {
 
     /// Examines the marked blocks once in each period, until one has work.
     fn sweep(&mut self) {
-        if !self.policies.has_compression() || !self.is_extended() {
+        if !self.is_extended() {
             self.packer.sweep = None;
             return;
         }
-        if self.packer.sweep.is_none() && self.period() > self.packer.swept {
+        if self.packer.sweep.is_none() && self.packer.has_marks && self.period() > self.packer.swept {
+            self.packer.has_marks = false;
             if std::mem::take(&mut self.packer.marks_all) {
                 self.packer.marks = vec![u64::MAX; self.index.id_end().div_ceil(64)];
             }
@@ -238,7 +252,7 @@ impl Store {
         }
         for _ in 0..VISITS_MAX {
             let Some(id) = self.packer.next_marked() else { return };
-            self.packer.job = self.examine(id);
+            self.packer.job = self.examine(id, false);
             if self.packer.job.is_some() {
                 return;
             }
@@ -246,8 +260,13 @@ impl Store {
     }
 
     /// Returns the work for a block. Marks the block again if some of its units are not cold yet.
-    fn examine(&mut self, id: u32) -> Option<Job> {
-        self.index.try_block(id)?;
+    fn examine(&mut self, id: u32, has_arrived: bool) -> Option<Job> {
+        let key = self.index.try_block(id)?.key;
+        if self.policies.interleaves(key) {
+            // Without a snapshot, clients may write to the layer.
+            return (has_arrived || self.policies.closed.has_snapshot(key))
+                .then(|| self.examine_sparse(id))?;
+        }
         let period = self.period() as u8;
         self.index.block_mut(id).keep_cold(period, PERIODS + 1);
         let block = self.index.block(id);
@@ -288,6 +307,17 @@ impl Store {
         })
     }
 
+    fn examine_sparse(&mut self, id: u32) -> Option<Job> {
+        let room = if self.format >= StoreFormat::Fifth { self.room_for_packing() } else { 0 };
+        let block = Some(self.index.block(id)).filter(|block| !block.is_of_keeper())?;
+        let ((unread, is_early), group, key) = (interleave::choose(block, room), block.group, block.key);
+        if is_early {
+            self.packer.mark(id);
+        }
+        let (codec, candidates) = (Compression::None, Vec::new());
+        (unread != 0).then_some(Job { group, key, codec, unread, copied: 0, candidates, phase: Phase::Read })
+    }
+
     fn read_next_unit(&mut self, mut job: Job) {
         // Copies have a pace of their own, and wait for this work.
         let is_busy = self.now_ns < self.last_append_ns.max(self.reads.last_client_ns) + BUSY_NS
@@ -322,7 +352,10 @@ impl Store {
             Ok(read) => job.candidates.push(Candidate {
                 unit,
                 state: *state,
-                pages: codec::pack(job.codec, &read.buffer),
+                pages: match job.codec {
+                    Compression::None => Some(read.buffer.to_vec()),
+                    codec => codec::pack(codec, &read.buffer),
+                },
                 checksums: read.checksums,
             }),
             Err(ReadError::Damaged { damaged, .. }) => {
@@ -335,14 +368,41 @@ impl Store {
         }
     }
 
+    /// The capacity units that are free after a job, if no unit changes.
+    fn freed_by(&self, job: &Job) -> usize {
+        let packed = || job.candidates.iter().filter(|one| one.pages.is_some());
+        let stays = |extent: &PackedUnit| packed().all(|one| one.unit != extent.unit);
+        packed().filter(|one| one.state.packed == 0).count()
+            + self.index.get(job.group, job.key).map_or(0, |block| block.space_without(stays).len())
+    }
+
+    /// Like `lay_out`, for units that are interleaved.
+    fn interleave(&mut self, job: &Job) -> Writing {
+        let plan = Plan::of(job.candidates.iter().map(|one| (one.unit, &one.state)), self.room_for_packing());
+        let mut writing = Writing::default();
+        if plan.places.is_empty()
+            || plan.places.len() < job.candidates.len()
+            || plan.capacity_units() >= self.freed_by(job)
+        {
+            return writing;
+        }
+        writing.space = self.units.allocate_run(plan.capacity_units() as u32);
+        writing.bytes = vec![0; plan.capacity_units() * UNIT_SIZE];
+        for (one, (unit, index, packing)) in job.candidates.iter().zip(plan.places) {
+            let plain = one.pages.as_ref().expect("a job without a codec keeps all pages");
+            for page in bits(one.state.interleaved_pages().into()).map(usize::from) {
+                writing.bytes[index * UNIT_SIZE + packing.place_of(page) * PAGE_SIZE..][..PAGE_SIZE]
+                    .copy_from_slice(&plain[page * PAGE_SIZE..][..PAGE_SIZE]);
+            }
+            writing.extents.push(PackedUnit { unit, capacity: writing.space[index], packing });
+        }
+        writing
+    }
+
     /// Allocates capacity for the packed units. Allocates nothing if the block would not shrink, or finds no room.
     fn lay_out(&mut self, job: &Job) -> Writing {
         let packed = || job.candidates.iter().filter_map(|one| Some((one.unit, one.pages.as_ref()?)));
-        let stays = |extent: &PackedUnit| packed().all(|(unit, _)| unit != extent.unit);
-        let were_plain = job.candidates.iter().filter(|one| one.pages.is_some() && one.state.packed == 0);
-        // The capacity units that are free afterwards, if no unit changes.
-        let most = were_plain.count()
-            + self.index.get(job.group, job.key).map_or(0, |block| block.space_without(stays).len());
+        let most = self.freed_by(job);
         let needed = packed().map(|(_, pages)| pages.len()).sum::<usize>().div_ceil(UNIT_SIZE);
         let mut writing = Writing::default();
         if needed == 0 || needed >= most || most > self.room_for_packing() {
@@ -423,7 +483,7 @@ impl Store {
                 && now.is_some_and(|now| now.has_pages_of(&one.state))
                 && checksums.is_some_and(|now| pages.all(|page| now[page] == one.checksums[page]))
         };
-        let (mut extents, mut plain) = (Vec::new(), Vec::new());
+        let (mut extents, mut plain) = (Vec::<PackedUnit>::new(), Vec::new());
         for one in candidates.iter().filter(is_same) {
             extents.extend(writing.extents.iter().find(|extent| extent.unit == one.unit));
             plain.extend((one.pages.is_none() && one.state.packed == 0).then_some(one.unit));
@@ -433,6 +493,8 @@ impl Store {
             space.drain(..).for_each(|unit| self.units.release(unit));
         }
         self.counters.packed_units += extents.len() as u64;
+        self.counters.interleaved_units +=
+            extents.iter().filter(|one| one.packing.is_interleaved()).count() as u64;
         if !extents.is_empty() || !plain.is_empty() {
             let id = self.index.id_of(group, key).expect("the block has these units");
             self.index.pack(id, &extents, space, (codec, &plain), self.journal.durable);

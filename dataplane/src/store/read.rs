@@ -26,6 +26,7 @@ use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 use super::ahead::Loaded;
 use super::engine::{Store, mismatches, read_buffer};
 use super::index::Place;
+use super::joined::Part;
 use super::loader::Waiter;
 use super::operations::DeviceOperation;
 use super::read_cache::UnitName;
@@ -44,6 +45,8 @@ pub enum Reader {
     Client {
         token: u64,
         priority: Priority,
+        /// Other reads of this turn have the pages around it: see `joined`.
+        is_part: bool,
     },
     /// Replication, for its own work.
     Other {
@@ -128,6 +131,8 @@ pub struct Reads {
     stalled: VecDeque<u64>,
     /// Receives a packed unit. Allocated at its first use.
     unit: Vec<u8>,
+    /// The segments that the end of the turn issues.
+    pub(super) parts: Vec<Part>,
     /// Time of the last read of a client.
     pub last_client_ns: u64,
 }
@@ -156,6 +161,18 @@ impl Store {
         pages: PageRange,
         buffer: BufferMut,
     ) {
+        self.read_part(token, client, (group, key, pages), buffer, false);
+    }
+
+    /// Like `read`. `is_part`: the client reads through several layers, and this is one of its runs.
+    pub fn read_part(
+        &mut self,
+        token: u64,
+        client: Option<VolumeHandle>,
+        (group, key, pages): (GroupId, BlockKey, PageRange),
+        buffer: BufferMut,
+        is_part: bool,
+    ) {
         assert!(buffer.len() == pages.bytes());
         if self.failed {
             self.events.push(StoreEvent::ReadDone { token, result: Err(ReadError::Failed) });
@@ -165,7 +182,7 @@ impl Store {
             let priority = self.policies.priority_of_read(key.lineage, handle);
             self.reads.last_client_ns = self.now_ns;
             self.look_ahead(group, key, pages, priority);
-            Reader::Client { token, priority }
+            Reader::Client { token, priority, is_part }
         });
         self.begin_read(reader, group, key, pages, buffer);
     }
@@ -363,13 +380,25 @@ impl Store {
             Reader::Other { .. } | Reader::Packer => None,
         };
         let priority = priority.filter(|_| device == DeviceRole::Capacity && self.policies.has_priorities());
-        let id = self.operations.register(DeviceOperation::Read {
-            read: number,
-            segment,
-            is_queued: priority.is_some(),
-        });
+        let is_part = matches!(reading.reader, Reader::Client { is_part: true, .. });
+        if is_part && device == DeviceRole::Capacity && reading.attempts == 0 {
+            return self.reads.parts.push(Part { read: number, segment, offset, buffer, priority });
+        }
+        let purpose = DeviceOperation::Read { read: number, segment, is_queued: priority.is_some() };
+        self.submit_read(purpose, (device, offset), buffer, priority);
+    }
+
+    /// A read with a `priority` waits for its share.
+    #[inline]
+    pub(super) fn submit_read(
+        &mut self,
+        purpose: DeviceOperation,
+        (device, offset): (DeviceRole, u64),
+        buffer: BufferMut,
+        priority: Option<Priority>,
+    ) {
         self.counters.read_bytes += buffer.len() as u64;
-        let read = DiskAction::Read { id, device, offset, buffer };
+        let read = DiskAction::Read { id: self.operations.register(purpose), device, offset, buffer };
         match priority {
             Some(priority) => self.shares.queue_read(priority, read, self.now_ns),
             None => self.operations.submit(read),
@@ -541,12 +570,13 @@ impl Store {
             }
         }
         self.reads.stalled.clear();
+        self.reads.parts.clear();
     }
 }
 
 #[cfg(any(test, feature = "testing"))]
 impl Reads {
     pub fn segments_in_flight(&self) -> usize {
-        self.reads.values().map(|reading| reading.left).sum()
+        self.reads.values().map(|reading| reading.left).sum::<usize>() - self.parts.len()
     }
 }

@@ -135,7 +135,7 @@ impl Store {
                 self.repairs.running.remove(&number).expect("it was found");
             self.index.on_pages_unpacked(group, key, &unpacked);
             if !unpacked.is_empty() {
-                self.packer.arrivals.note(&self.policies, group, key, pages, self.now_ns);
+                self.packer.arrivals.note(&self.policies, (group, key), (pages, false), self.now_ns);
             }
             self.index.resume_destage(group, key);
             self.events.push(StoreEvent::Repaired { token, pages });

@@ -5,6 +5,7 @@
 use xsan_formats::cold::FragmentGroup;
 use xsan_formats::disk::checkpoint::GROUPS_MAX;
 use xsan_formats::ids::{GroupId, Version};
+use xsan_formats::limits::PAGES_PER_WRITE_MAX;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::change_log::ChangeLog;
@@ -151,7 +152,7 @@ impl Store {
             let CopyReserve::Limit(percent) = reserve else { return true };
             let used_units =
                 (self.index.used_units() + self.reservations.units() + units).saturating_sub(freed);
-            let used = self.bytes_of(used_units, self.used_slots() + self.reservations.blocks() + blocks);
+            let used = self.used_bytes(used_units, self.reservations.blocks() + blocks);
             units + blocks == 0 || used <= self.open_bytes() / 100 * u64::from(percent)
         };
         let reserve = Reserve::for_resync(reserve);
@@ -159,7 +160,12 @@ impl Store {
             return Ok(());
         }
         let backlog = self.packer.backlog();
-        let freed = backlog + if self.policies.has_compression() { self.index.replaced_count() } else { 0 };
+        let freed = backlog
+            + if self.policies.has_compression() || self.packer.has_work() {
+                self.index.replaced_count()
+            } else {
+                0
+            };
         let may_fit = freed > 0
             && self.check_capacity((0, blocks), reserve).is_ok()
             && self.spare_units() + freed >= units + reserve.units(self.units.count())
@@ -167,7 +173,7 @@ impl Store {
         Err(if may_fit { StoreError::JournalFull } else { StoreError::Full })
     }
 
-    /// Whether new units and blocks fit without using the reserve.
+    /// Whether new units and blocks fit without using the reserve. `JournalFull`: they may fit after the next destage.
     pub(super) fn check_capacity(
         &self,
         (units, blocks): (u32, u32),
@@ -176,12 +182,31 @@ impl Store {
         let (unit_reserve, slot_reserve) =
             (reserve.units(self.units.count()), reserve.slots(self.slots.count()));
         let units_used = self.index.promised_units() + self.reservations.units();
-        let slots_used = self.index.blocks_without_slot() + self.reservations.blocks();
-        let units_fit =
-            units == 0 || units_used + units + unit_reserve <= self.units.free() && !self.is_out_of_records();
-        let slots_fit = blocks == 0 || slots_used + blocks + slot_reserve <= self.free_blocks();
+        let units_fit = |freed: u32| {
+            units == 0
+                || units_used + units + unit_reserve <= self.units.free() + freed && !self.is_out_of_records()
+        };
+        let blocks_fit = |new: u32| blocks == 0 || new + blocks + slot_reserve <= self.free_blocks();
         let (used, limit) = self.memory.index_bytes();
         let has_memory = units + blocks == 0 || used < limit - limit / u64::from(reserve.divisor);
-        if units_fit && slots_fit && has_memory { Ok(()) } else { Err(StoreError::Full) }
+        if units_fit(0)
+            && blocks_fit(self.index.blocks_without_slot() + self.reservations.blocks())
+            && has_memory
+        {
+            Ok(())
+        } else if units_fit(self.index.replaced_count()) && blocks_fit(0) && has_memory {
+            // A new block counts with the largest size until destage has recorded it.
+            Err(StoreError::JournalFull)
+        } else {
+            Err(StoreError::Full)
+        }
+    }
+
+    /// Whether the largest write would have to wait for destage.
+    pub(super) fn destage_makes_room(&self) -> bool {
+        let waits = |need| self.check_capacity(need, Reserve::ENTRIES) == Err(StoreError::JournalFull);
+        let largest = (PAGES_PER_WRITE_MAX / PAGES_PER_UNIT + 1) as u32;
+        self.index.blocks_without_slot() > 0 && waits((0, 1))
+            || self.index.replaced_count() > 0 && self.check_capacity((largest, 0), Reserve::ENTRIES).is_err()
     }
 }

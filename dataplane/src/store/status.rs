@@ -1,6 +1,7 @@
 //! Status of a store: sizes, counters, and the location of a block.
 
 use xsan_formats::disk::block_record::Packing;
+use xsan_formats::disk::changes::change_bytes;
 use xsan_formats::ids::{BlockKey, GroupId, Version};
 use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE, UNITS_PER_BLOCK};
 
@@ -28,6 +29,8 @@ pub struct Counters {
     /// Block records that were read for their checksums.
     pub checksum_loads: u64,
     pub packed_units: u64,
+    /// The part of them that was interleaved, and not compressed.
+    pub interleaved_units: u64,
     pub discarded_bytes: u64,
     /// Pages that destage took from memory, and pages that it read back from the journal.
     pub destaged_from_memory: u64,
@@ -57,6 +60,8 @@ pub struct StoreStatus {
     pub capacity_bytes: u64,
     /// Capacity in use, and capacity that the pages in the journal will need.
     pub used_bytes: u64,
+    /// The same for the scarcest resource: see `Store::space`.
+    pub scarcest_bytes: u64,
     /// Capacity that packing saves.
     pub saved_bytes: u64,
     pub read_cache_bytes: u64,
@@ -102,6 +107,7 @@ impl Store {
         StoreStatus {
             capacity_bytes: u64::from(self.units.count()) * unit,
             used_bytes: u64::from(self.index.used_units()) * unit,
+            scarcest_bytes: self.scarcest_bytes(),
             saved_bytes: self.index.saved_units() * unit,
             read_cache_bytes: self.read_cache.bytes().0,
             read_cache_used_bytes: self.read_cache.bytes().1,
@@ -122,18 +128,30 @@ impl Store {
 
     /// Space used by the store and by each of its groups.
     ///
-    /// A store can run out of slots or of memory before it runs out of units. The scarcest of them counts.
+    /// A store can run out of slots, of room in the change log or of memory before it runs out of units. The scarcest counts.
     pub fn space(&self) -> StoreSpace {
-        let replicas = self.index.usage().iter();
-        let replicas = replicas.map(|(group, usage)| (*group, self.bytes_of(usage.units, usage.blocks)));
+        let (of_log, small_bytes) = (self.bytes_of_small_blocks(), self.index.small_bytes().max(1));
+        let replicas = self.index.usage().iter().map(|(group, usage)| {
+            let of_log = u128::from(of_log) * u128::from(usage.small_bytes) / u128::from(small_bytes);
+            (*group, self.bytes_of(usage.units, usage.blocks).max(of_log as u64))
+        });
+        StoreSpace {
+            capacity_bytes: self.open_bytes(),
+            used_bytes: self.scarcest_bytes(),
+            replicas: replicas.collect(),
+        }
+    }
+
+    fn scarcest_bytes(&self) -> u64 {
         // All stores of a node share the memory, so it counts only when it is scarce. An empty one would get no replicas.
         let scarce_percent = Some(self.memory_percent().min(100)).filter(|percent| *percent >= 85);
         let of_memory = self.open_bytes() / 100 * u64::from(scarce_percent.unwrap_or(0));
-        StoreSpace {
-            capacity_bytes: self.open_bytes(),
-            used_bytes: self.bytes_of(self.index.used_units(), self.used_slots()).max(of_memory),
-            replicas: replicas.collect(),
-        }
+        self.used_bytes(self.index.used_units(), 0).max(of_memory)
+    }
+
+    /// The space that the scarcest resource stands for, with this many units in use and some further blocks.
+    pub(super) fn used_bytes(&self, units: u32, more_blocks: u32) -> u64 {
+        self.bytes_of(units, self.used_slots(more_blocks)).max(self.bytes_of_small_blocks())
     }
 
     pub(super) fn bytes_of(&self, units: u32, slots: u32) -> u64 {
@@ -141,8 +159,11 @@ impl Store {
         u64::from(units).max(of_slots) * UNIT_SIZE as u64
     }
 
-    pub(super) fn used_slots(&self) -> u32 {
-        self.slots.count() - self.slots.free() + self.index.blocks_without_slot()
+    /// New blocks count only as far as the change log cannot take them. A large one counts by its units anyway.
+    pub(super) fn used_slots(&self, more_blocks: u32) -> u32 {
+        let in_log = u32::try_from(self.small_bytes_left() / change_bytes(1) as u64).unwrap_or(u32::MAX);
+        self.slots.count() - self.slots.free()
+            + (self.index.blocks_without_slot() + more_blocks).saturating_sub(in_log)
     }
 
     /// The share of the slots that blocks have, in percent. Cold and packed blocks take a slot with little capacity.

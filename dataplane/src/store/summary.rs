@@ -38,7 +38,10 @@ pub struct Summary {
 impl Summary {
     /// `None` if blocks have used its place.
     pub fn of(layout: &Layout, checkpoint: &Checkpoint) -> Option<Self> {
-        let log = checkpoint.change_log.map(|log| log.slots).or(ChangeLog::slots_for(layout.slot_count()));
+        let log = checkpoint
+            .change_log
+            .map(|log| log.slots)
+            .or(ChangeLog::slots_for(layout.slot_count(), checkpoint.slots_mark));
         let slots = layout.slot_count().checked_sub(log.unwrap_or(0) + HEAD_SLOTS)?;
         let first_slot = (u64::from(slots) * RATIO / (RATIO + 1)) as u32;
         let offset = layout.record_offset(first_slot, 0);

@@ -34,7 +34,9 @@ impl Store {
 
     /// The format that the feature level or a policy asks for, if the superblocks have a lower one.
     pub fn wanted_format(&self) -> Option<StoreFormat> {
-        let wanted = if self.policies.has_partial_units {
+        let wanted = if self.policies.closed.is_in_use() {
+            StoreFormat::Fifth
+        } else if self.policies.has_partial_units {
             StoreFormat::PartialUnits
         } else if self.policies.has_compression() || self.policies.has_codes {
             StoreFormat::Extended

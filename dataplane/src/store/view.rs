@@ -46,10 +46,25 @@ impl StoreView for Store {
         self.index.layers(group, lineage, index).map(|(layer, _)| layer).collect()
     }
 
-    fn layers_with(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Vec<Layer> {
-        let wanted = pages.units().fold(0_u64, |all, unit| all | 1 << unit);
-        let layers = self.index.layers(group, key.lineage, key.index);
-        layers.filter(|(_, units)| units & wanted != 0).map(|(layer, _)| layer).collect()
+    fn layers_with(
+        &self,
+        group: GroupId,
+        key: BlockKey,
+        pages: PageRange,
+        chain: &mut dyn Iterator<Item = Layer>,
+    ) -> Vec<Layer> {
+        self.index.layers_with(group, key, pages.units().fold(0, |all, unit| all | 1 << unit), chain)
+    }
+
+    fn blocks_of_layer(
+        &self,
+        group: GroupId,
+        layer: (Lineage, Layer),
+        after: Option<BlockIndex>,
+        max: usize,
+    ) -> Vec<BlockKey> {
+        let has_data = |key: &BlockKey| self.unit_versions(group, *key) != [Version::ZERO; UNITS_PER_BLOCK];
+        self.index.keys_of_layer(group, layer, after).filter(has_data).take(max).collect()
     }
 
     fn blocks_after(&self, group: GroupId, after: Option<BlockKey>, max: usize) -> Vec<(BlockKey, u64)> {
@@ -78,7 +93,21 @@ impl StoreView for Store {
     }
 
     fn is_full(&self) -> bool {
-        !self.failed && self.check_capacity((1, 1), Reserve::ENTRIES).is_err()
+        !self.failed && self.check_capacity((1, 1), Reserve::ENTRIES) == Err(StoreError::Full)
+    }
+
+    fn awaits_room(&self) -> bool {
+        let has_changes =
+            self.index.blocks_without_slot() + self.reservations.blocks() + self.index.replaced_count() > 0;
+        has_changes && self.check_capacity((1, 1), Reserve::ENTRIES) == Err(StoreError::JournalFull)
+    }
+
+    fn has_spare_unit(&self, reserve: CopyReserve) -> bool {
+        self.failed || self.check_copy((1, 0), reserve).is_ok()
+    }
+
+    fn interleaves(&self, key: BlockKey) -> bool {
+        self.policies.interleaves(key)
     }
 
     fn admit_write(&self, group: GroupId, key: BlockKey, pages: PageRange) -> Result<(), StoreError> {
@@ -94,7 +123,16 @@ impl StoreView for Store {
 
     fn wants_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
         // Each store packs by itself. So a unit that is plain here may need fresh capacity at another member.
-        self.policies.may_be_packed(key.lineage) || !self.index.space_needed(group, key, pages).is_none()
+        let may_be_interleaved = |unit| {
+            let state = self.index.get(group, key).and_then(|block| block.unit(unit));
+            // A trim may have completed a unit that is still interleaved.
+            state.is_some_and(|state| {
+                state.version().is_partial() || state.present | state.journalled != u16::MAX
+            })
+        };
+        self.policies.may_be_packed(key.lineage)
+            || !self.index.space_needed(group, key, pages).is_none()
+            || self.policies.interleaves(key) && pages.units().any(may_be_interleaved)
     }
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
@@ -103,7 +141,7 @@ impl StoreView for Store {
 
     fn is_below(&self, percent: u8) -> bool {
         let units = self.index.used_units() + self.reservations.units();
-        let used = self.bytes_of(units, self.used_slots() + self.reservations.blocks());
+        let used = self.used_bytes(units, self.reservations.blocks());
         used <= bytes_for_moves(self.open_bytes(), percent)
     }
 
@@ -112,7 +150,7 @@ impl StoreView for Store {
     }
 
     fn lacks_spare_slot(&self, group: GroupId, key: BlockKey, percent: u8) -> bool {
-        let of_slots = self.bytes_of(0, self.used_slots() + self.reservations.blocks() + 1);
+        let of_slots = self.used_bytes(0, self.reservations.blocks() + 1);
         let of_units = self.bytes_of(self.index.used_units(), 0);
         of_slots > bytes_for_moves(self.open_bytes(), percent).max(of_units)
             && self.index.get(group, key).is_none()
@@ -153,6 +191,6 @@ impl StoreView for Store {
     }
 
     fn is_packing_behind(&self) -> bool {
-        self.is_extended() && self.packer.backlog() >= self.backlog_max()
+        self.packer.needs_ticks() && self.is_extended() && self.packer.backlog() >= self.backlog_max()
     }
 }

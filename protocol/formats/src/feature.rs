@@ -114,6 +114,14 @@ impl FeatureLevel {
     pub const AUTO_HOMES: Self = Self::WHOLE_COPIES;
     /// A clone can leave its family.
     pub const LEAVING_CLONES: Self = Self::WHOLE_COPIES;
+    /// The layers of all deleted snapshots merge together. Each layer has a record of its own in the state.
+    pub const JOINT_MERGES: Self = Self::WHOLE_COPIES;
+    /// The partial units of closed layers share capacity units.
+    pub const INTERLEAVED_UNITS: Self = Self::WHOLE_COPIES;
+    /// A member says if its store is full only until its next destage.
+    pub const PASSING_SHORTAGES: Self = Self::WHOLE_COPIES;
+    /// A cluster can have `VOLUMES_MAX` volumes and snapshots.
+    pub const MANY_SNAPSHOTS: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

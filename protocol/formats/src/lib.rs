@@ -33,7 +33,7 @@ pub mod policy;
 pub mod probe;
 pub mod retention;
 pub mod roster;
-mod searched;
+pub mod searched;
 mod secrets;
 pub mod selection;
 mod task;

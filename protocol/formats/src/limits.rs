@@ -13,7 +13,7 @@ pub const LINK_FRAME_MAX: usize = 32 * 1024 * 1024;
 /// Entries of a cluster map that are sent in one message.
 pub const MAP_PART_BYTES: usize = 4 * 1024 * 1024;
 /// Largest answer of the API: a complete cluster map.
-pub const API_MESSAGE_MAX: usize = 136 * 1024 * 1024;
+pub const API_MESSAGE_MAX: usize = 480 * 1024 * 1024;
 /// Number of groups in a common pool of a small cluster, and of the largest one.
 pub const GROUPS_PER_POOL: u16 = 256;
 pub const GROUPS_PER_POOL_MAX: u16 = 16_384;
@@ -45,11 +45,15 @@ pub const DEVICE_STORES_MAX: u8 = 16;
 /// Maximum number of shards in a data process.
 pub const SHARDS_MAX: usize = 256;
 /// Maximum number of volumes and snapshots in a cluster.
-pub const VOLUMES_MAX: usize = 32_768;
+pub const VOLUMES_MAX: usize = 131_072;
+/// The same below feature level `MANY_SNAPSHOTS`.
+pub const VOLUMES_MAX_FOURTH: usize = 32_768;
 /// The same below feature level `POLICIES`: a map with all of them must fit into one link message.
 pub const VOLUMES_MAX_OLD: usize = 4096;
 /// Maximum number of layers in a cluster. Each snapshot adds one.
-pub const LAYERS_MAX: usize = 65_536;
+pub const LAYERS_MAX: usize = 2 * VOLUMES_MAX;
+/// The same below feature level `MANY_SNAPSHOTS`.
+pub const LAYERS_MAX_FOURTH: usize = 2 * VOLUMES_MAX_FOURTH;
 /// Maximum number of policies, without unchanged built-in ones.
 pub const POLICIES_MAX: usize = 256;
 /// Maximum number of bytes that one volume takes in a map message: its names, attached at every node.

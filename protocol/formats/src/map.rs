@@ -11,6 +11,7 @@
 //! - A pool has all its groups, from index 0 to its group count.
 
 mod change;
+mod layers;
 mod losses;
 mod merges;
 mod message;
@@ -33,8 +34,9 @@ use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 use crate::units::BLOCK_SIZE;
 
+pub use layers::{LayerChange, Layers};
 pub use losses::{DAMAGED_BLOCKS_MAX, add_lost_pages};
-pub use merges::Merge;
+pub use merges::Merges;
 use message::narrow;
 pub use message::{MapError, layer_message};
 pub use moves::{MOVED, Move, MoveStage, Moves, Room, bytes_for_moves};
@@ -52,9 +54,7 @@ pub struct ClusterMap {
     /// The first lineage that was never used.
     pub lineage_end: Lineage,
     pub feature_level: FeatureLevel,
-    /// The layers of all lineages that had snapshots, with their parents.
-    /// All other lineages have only layer 0.
-    pub layers: OrdMap<(Lineage, Layer), Option<Layer>>,
+    pub layers: Layers,
     /// The first layer that was never used. Layer 0 belongs to every lineage.
     /// Handles and fencing tokens take their numbers from this counter, too.
     pub layer_end: Layer,
@@ -331,22 +331,6 @@ impl Volume {
         self.name.bytes().take(SERIAL_BYTES_MAX).collect()
     }
 
-    /// Whether only its clients differ from `before`. Such a change does not concern the rest of its lineage.
-    pub fn has_only_other_clients(&self, before: &Self) -> bool {
-        let without_clients = |volume: &Self| Self {
-            attached_nodes: Vec::new(),
-            tokens: Vec::new(),
-            owner: String::new(),
-            last_home: None,
-            last_opener: None,
-            is_claimed: false,
-            writers_since: None,
-            nvme: None,
-            ..volume.clone()
-        };
-        without_clients(self) == without_clients(before)
-    }
-
     /// The token in requests of `node`'s clients. `None`: the volume is not attached there.
     pub fn token_for(&self, node: NodeId) -> Option<FencingToken> {
         let index = self.attached_nodes.iter().position(|attached| *attached == node)?;
@@ -535,7 +519,7 @@ impl Node {
 impl ClusterMap {
     /// The layer that the snapshot of a frozen volume will keep.
     pub fn frozen_layer(&self, volume: &Volume) -> Option<Layer> {
-        volume.frozen.and_then(|_| *self.layers.get(&(volume.lineage, volume.top))?)
+        volume.frozen.and_then(|_| self.layers.parent(volume.lineage, volume.top))
     }
 
     /// Whether the pool existed, and was removed with all its groups.

@@ -102,6 +102,8 @@ mutations! {
     UnitReusedEarly: "a replaced capacity unit is reused before its new block record is on stable media",
     FencedWriterKept: "a primary carries out requests of fenced clients",
     LayerDroppedEarly: "a layer is dropped from the map before all its units have moved",
+    RunMergedUnordered: "a merge moves a unit past a layer that still has an older copy of it",
+    InterleavedUnrotated: "destage copies an interleaved page from the place that it has in a plain unit",
     WhiteoutDropped: "a merge drops a whiteout that hides data of an older layer",
     FreezeUnconfirmed: "a snapshot is taken before all primaries let the writes of its volume wait",
     FrozenLayerUnshared: "writes change the layer of a snapshot between the thaw and its commit",

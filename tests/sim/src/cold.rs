@@ -217,6 +217,10 @@ impl World {
         let counters = process.driver.replication.status().counters;
         let all = [
             ("units cooled", counters.cooled_units),
+            (
+                "units interleaved",
+                process.driver.stores().map(|store| store.status().counters.interleaved_units).sum(),
+            ),
             ("units warmed", counters.warmed_units),
             ("units decoded", counters.decoded_units),
             ("reads from keepers", counters.cold_reads),

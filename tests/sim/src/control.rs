@@ -19,7 +19,7 @@ use xsan_control_core::state::command::{
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{Incarnation, MapVersion, NodeId, StoreId};
+use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, StoreId};
 use xsan_formats::map::{Durability, Member};
 use xsan_formats::proto::{self, PortKind};
 
@@ -59,6 +59,8 @@ pub struct Leader {
     quorum_at: u64,
     /// The proposal with the last command of its last decision, until that commits.
     committing: Option<u64>,
+    /// The primaries that this decision replaces because their leases have ended.
+    replaced: BTreeSet<NodeId>,
     /// The newest state that this leader has applied.
     known: Arc<ClusterState>,
 }
@@ -332,6 +334,12 @@ impl World {
         let clock = host.clock(now);
         let may_grant = now - leader.quorum_at < timing().quorum_ack_age_max().as_nanos() as u64;
         let answer = leader.decisions.on_beat(clock, &leader.known, &beat, may_grant);
+        // A new primary also waits for the local reads of the old one. So clients almost never see this bug.
+        if leader.replaced.contains(&beat.node) && answer.grant.is_some_and(|grant| !grant.length.is_zero()) {
+            let violation =
+                format!("node {} gets a lease while its replacement is being committed", beat.node);
+            self.ledger.violation.get_or_insert(violation);
+        }
         let thaws = if may_grant { leader.decisions.thaws(clock, &leader.known) } else { Vec::new() };
         if answer.is_news {
             self.after(1, Event::PlanNow);
@@ -459,6 +467,25 @@ impl World {
         let reported: BTreeSet<NodeId> =
             leader.decisions.usage(clock, known).stores.keys().map(|(node, _)| *node).collect();
         let commands = leader.decisions.decide(clock, known, &slow, &host.control.links.contacts);
+        for command in &commands {
+            let Command::ReconfigureGroups(batch) = command else { continue };
+            for change in batch.changes.iter().filter(|change| !change.settle && change.primary != 0) {
+                let old = known
+                    .map()
+                    .groups
+                    .get(&GroupId(change.group))
+                    .and_then(|group| group.member(group.primary?));
+                // A later run of its data process cannot serve as that member.
+                let old =
+                    old.filter(|old| known.is_registered(old.node, old.incarnation)).map(|old| old.node);
+                let is_gone = |node: &NodeId| {
+                    node.0 != change.primary
+                        && leader.decisions.leases().health(clock, *node, registered(known, *node))
+                            == Health::Gone
+                };
+                leader.replaced.extend(old.filter(is_gone));
+            }
+        }
         let (term, out) = (leader.term, leader.decisions.out().clone());
         let is_short = leader.decisions.shortage().replicas > 0;
         if is_short && !std::mem::replace(&mut self.control.is_short, is_short) {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use xsan_formats::mutation::Mutation;
 use xsan_sim::{
-    COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan,
+    AGED_SEEDS, COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan,
     RETURN_SEEDS, Summary, Violation,
 };
 
@@ -228,7 +228,9 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
         let paths = Mutation::PathUnconfirmed as usize..=Mutation::PathUnconfirmed as usize;
         let returns = Mutation::StoreReturnsUnnoticed as usize..=Mutation::StoreReturnsUnnoticed as usize;
         let leaving = Mutation::SharedLayersLeft as usize..=Mutation::FamilyFollowsMarks as usize;
+        let aged = Mutation::RunMergedUnordered as usize..=Mutation::InterleavedUnrotated as usize;
         let families = [
+            (aged, AGED_SEEDS.start),
             (leaving, LEAVING_SEEDS.start),
             (cold, COLD_SEEDS.start),
             (lasting, LASTING_SEEDS.start),

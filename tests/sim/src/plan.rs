@@ -31,6 +31,8 @@ pub const PATH_SEEDS: std::ops::Range<u64> = 6_000_000..7_000_000;
 pub const RETURN_SEEDS: std::ops::Range<u64> = 7_000_000..8_000_000;
 /// In these seeds, the volume or its clone leaves their family. A third of them has cold data.
 pub const LEAVING_SEEDS: std::ops::Range<u64> = 8_000_000..9_000_000;
+/// In these seeds, snapshots of single pages come and go all the time, and stores interleave their units.
+pub const AGED_SEEDS: std::ops::Range<u64> = 9_000_000..10_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -192,6 +194,11 @@ impl Plan {
         self.seed >= PACKING_SEEDS.start
             && (self.seed < PACKING_SEEDS.end || self.seed % 11 >= 2)
             && self.lasting.is_none()
+            && !self.is_aged()
+    }
+
+    pub const fn is_aged(&self) -> bool {
+        self.seed >= AGED_SEEDS.start && self.seed < AGED_SEEDS.end
     }
 
     /// The journalled pages with which the store of a host starts a destage cycle.
@@ -199,7 +206,13 @@ impl Plan {
     /// Clients write few pages, so small values let destage run between their writes.
     /// In two of three runs, destage falls behind as on a slow device, and journals fill.
     pub const fn cycle_pages(&self, host: usize) -> u64 {
-        if self.seed % 3 == 1 { [16, 64, 512][host % 3] } else { 1 << 40 }
+        if self.is_aged() {
+            [2, 4, 16][host % 3]
+        } else if self.seed % 3 == 1 {
+            [16, 64, 512][host % 3]
+        } else {
+            1 << 40
+        }
     }
 
     /// The memory for checksums of a host whose store also opens from its summary. `None`: they all stay in memory.
@@ -214,6 +227,7 @@ impl Plan {
         let is_old = self.seed % 8 == 3 || self.seed % 8 == 7 && map.0 < 60;
         if is_old
             && !self.has_leaving_clones()
+            && !self.is_aged()
             && self.weights.snapshot > 0
             && self.cold.is_none()
             && self.lasting.is_none()
@@ -234,7 +248,7 @@ impl Plan {
     }
 
     pub const fn pack_after_ns(&self) -> u64 {
-        [MS, 20 * MS, 400 * MS][self.seed as usize / 7 % 3]
+        [MS, 20 * MS, 400 * MS][self.seed as usize / 7 % if self.is_aged() { 2 } else { 3 }]
     }
 
     pub const fn durability(&self) -> Durability {
@@ -264,6 +278,16 @@ impl Plan {
             // Only a reader with a replica on its own host can overtake a late write.
             (plan.readers, plan.blocks) = (plan.nodes, 1 + random.below(2) as u32);
             (plan.parts, plan.think_ns) = (plan.parts.min(3), plan.think_ns.max(4 * MS));
+            return plan;
+        }
+        if AGED_SEEDS.contains(&seed) {
+            let suits = |plan: &Self| plan.weights.snapshot >= 300 && !plan.is_short_of_space();
+            let mut plan =
+                std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
+            // A unit stays partial only if few writes come between two snapshots.
+            (plan.blocks, plan.depth, plan.clients) = (1 + random.below(2) as u32, 1, plan.clients.min(2));
+            (plan.think_ns, plan.fault_interval_ns) = ((2 + random.below(6)) * MS, 10 * MS);
+            (plan.part_ns, plan.weights.snapshot) = (plan.part_ns.min(3 * SECOND), 1000);
             return plan;
         }
         if RETURN_SEEDS.contains(&seed) {

@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_control_core::state::command::GroupChange;
 use xsan_dataplane::store::StoreSpace;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, Incarnation, NodeId};
 use xsan_formats::map::Member;
+use xsan_formats::map::{ClusterMap, Merges};
 use xsan_formats::proto::{self, PortKind};
 use xsan_formats::units::PageRange;
 
@@ -81,9 +83,16 @@ impl World {
             waiting_groups,
             ..Default::default()
         }];
-        let (searched, unfinished) = process.driver.replication.searched().unwrap_or_default();
-        let report =
-            proto::SpaceReport::new(stores, searched.0, unfinished.iter().map(|lineage| lineage.0).collect());
+        let mut searched = process.driver.replication.searched();
+        if self.plan.level_of_data_plane(process.map.version) < FeatureLevel::JOINT_MERGES {
+            // Only the data plane has this level, and it merges one layer at a time.
+            let mut seen = ClusterMap::clone(&process.map);
+            seen.feature_level = FeatureLevel::FIFTH;
+            let all = Merges::of(&process.map);
+            let waiting = all.running().filter(|(lineage, layer, _)| !seen.is_merging(*lineage, *layer));
+            searched.layers.extend(waiting.map(|(lineage, layer, _)| (lineage, layer)));
+        }
+        let report = proto::SpaceReport::new(stores, &searched);
         let report = Box::new(SpaceReport { node, incarnation, report });
         let latency = self.latency();
         self.after(latency, Event::Space { term, report });

@@ -186,7 +186,7 @@ impl World {
         }
         let starts = [0, 1, 2, 13, 14, 15, 16, 30];
         let first = starts[self.random.index(starts.len())];
-        match self.random.below(10) {
+        match self.random.below(if self.plan.is_aged() { 60 } else { 10 }) {
             0 => PageRange::new(0, 16),
             1 => PageRange::new(first, 4),
             2 => PageRange::new(0, self.plan.pages_used),

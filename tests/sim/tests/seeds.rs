@@ -7,8 +7,8 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use xsan_sim::{
-    COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan,
-    RETURN_SEEDS, Summary,
+    AGED_SEEDS, COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS, PATH_SEEDS,
+    Plan, RETURN_SEEDS, Summary,
 };
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
@@ -125,6 +125,13 @@ fn disks_return_to_running_processes_without_a_violation() {
     let mut total = Summary::default();
     RETURN_SEEDS.take(4).for_each(|seed| total.add(&run(seed)));
     assert!(total.faults.contains_key("disk returned"), "{total:?}");
+}
+
+#[test]
+fn runs_of_snapshots_merge_and_units_are_interleaved_without_a_violation() {
+    let mut total = Summary::default();
+    AGED_SEEDS.take(10).for_each(|seed| total.add(&run(seed)));
+    assert!(total.cold_work.contains_key("units interleaved"), "{total:?}");
 }
 
 #[test]

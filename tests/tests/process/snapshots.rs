@@ -245,11 +245,11 @@ mod large {
 
     /// The list blocked the control process for minutes, and its table had 250 MB of blanks.
     #[test]
-    fn a_thousand_clones_with_their_snapshots_are_listed_and_near_the_limit() {
+    fn thousands_of_clones_with_their_snapshots_are_listed_and_near_the_limit() {
         let cluster = Cluster::start(3).unwrap();
         cluster.create_volume("template", "64MiB", 3).unwrap();
         cluster.control().take_snapshot("template@base").unwrap();
-        let names = Vec::from_iter((0..1000).map(|number| format!("vm-{number}")));
+        let names = Vec::from_iter((0..3300).map(|number| format!("vm-{number}")));
         cluster.control().clone_snapshot("template@base", &names, 32).unwrap();
         for round in 0..31 {
             for batch in names.chunks(250) {
@@ -258,16 +258,16 @@ mod large {
             }
         }
         let table = cluster.run("snapshot list").unwrap();
-        assert_eq!(table.lines().count(), 1 + 1 + 31_000);
-        assert!(table.contains(" and 990 more") && table.len() < 8 << 20, "{} bytes", table.len());
+        assert_eq!(table.lines().count(), 1 + 1 + 31 * 3300);
+        assert!(table.contains(" and 3290 more") && table.len() < 26 << 20, "{} bytes", table.len());
         let of_template = cluster.cli_json(&["snapshot", "list", "template"]).unwrap();
-        assert_eq!(of_template[0]["clones"].as_array().unwrap().len(), 1000);
+        assert_eq!(of_template[0]["clones"].as_array().unwrap().len(), 3300);
         assert_eq!(cluster.run("snapshot list vm-7").unwrap().lines().count(), 1 + 31);
 
-        cluster.wait_finding("LIMIT_NEAR", "32002 of its 32768 volumes and snapshots", true).unwrap();
+        cluster.wait_finding("LIMIT_NEAR", "105602 of its 131072 volumes and snapshots", true).unwrap();
         let web = cluster.node(cluster.leader().unwrap()).web();
         let metrics = http::get(&format!("http://{web}/metrics")).unwrap();
-        let is_count = |line: &str| line.starts_with("xsan_limit_used{") && line.ends_with(" 32002.0");
+        let is_count = |line: &str| line.starts_with("xsan_limit_used{") && line.ends_with(" 105602.0");
         assert!(metrics.lines().any(is_count), "{metrics}");
     }
 }

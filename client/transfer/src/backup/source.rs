@@ -163,9 +163,15 @@ pub async fn snapshots(client: &ControlClient, source: &str) -> Result<Vec<Snaps
     }
 }
 
-/// It leaves out the marks of buckets, which only their services know.
-pub async fn all_snapshots(client: &ControlClient) -> Result<Vec<SnapshotStatus>, TransferError> {
-    let mut all = client.list_snapshots(None).await?;
+/// At least the snapshots that any backup has taken, without the marks of buckets. Only their services know those.
+pub async fn snapshots_of_backups(client: &ControlClient) -> Result<Vec<SnapshotStatus>, TransferError> {
+    let mut all = client
+        .find_snapshots(xsan_protocol::proto::ListSnapshotsRequest {
+            name_prefix: "backup-".to_owned(),
+            skips_sizes: true,
+            ..Default::default()
+        })
+        .await?;
     if is_upgraded(client).await? {
         all.extend(like_volumes(client.name_file_snapshots(None).await?));
     }

@@ -75,7 +75,7 @@ pub async fn catch_up(context: &Context) -> Option<Arc<ClusterState>> {
     }
     let map = context
         .nodes
-        .ask_at::<calls::GetMap>(&address, proto::GetMapRequest { only_nodes: true, is_current: false });
+        .ask_at::<calls::GetMap>(&address, proto::GetMapRequest { only_nodes: true, ..Default::default() });
     let version = tokio::time::timeout(ANSWER_WAIT, map).await.ok()?.ok()?.version;
     let mut state = context.handle.watch_state();
     let reached = state.wait_for(|state| state.version().0 >= version);
@@ -293,22 +293,22 @@ pub async fn guests(context: &Context, wait: Duration) -> proto::ListGuestsReply
 }
 
 /// Returns the data of the groups that this node leads, or `None` if its data process does not answer.
-pub async fn local_usage(context: &Context) -> Option<proto::UsageReply> {
+pub async fn local_usage(context: &Context, wanted: proto::UsageRequest) -> Option<proto::UsageReply> {
     if context.link.feature_level() < FeatureLevel::USAGE_REPORTS {
         return None;
     }
-    match context.link.ask(Question::Usage, GATHER_WAIT).await {
+    match context.link.ask(Question::Usage(wanted), GATHER_WAIT).await {
         Ok(Body::UsageReply(reply)) => Some(reply),
         _ => None,
     }
 }
 
 /// Returns the data of the groups that a node leads.
-pub async fn usage(context: &Context, node: &Node) -> Option<proto::UsageReply> {
+pub async fn usage(context: &Context, node: &Node, wanted: proto::UsageRequest) -> Option<proto::UsageReply> {
     if node.id == context.handle.node() {
-        return local_usage(context).await;
+        return local_usage(context, wanted).await;
     }
-    context.nodes.ask::<calls::LocalUsage>(node, proto::UsageRequest {}).await
+    context.nodes.ask::<calls::LocalUsage>(node, wanted).await
 }
 
 /// Returns the events that this node recorded while it led.

@@ -129,7 +129,8 @@ fn rooms(survey: &Survey, stored: impl Fn(Lineage) -> Stored) -> Rooms {
         let stores = node.data.iter().flat_map(|data| &data.stores);
         rooms.extend(stores.map(|store| ((node.id, store.id), room(store.capacity_bytes, 0))));
     }
-    let lineages: BTreeMap<_, _> = map.volumes.values().map(|volume| (volume.lineage, volume.pool)).collect();
+    let lineages: BTreeMap<_, _> =
+        map.volumes.writable().map(|volume| (volume.lineage, volume.pool)).collect();
     let mut pools = BTreeMap::new();
     for (lineage, pool) in lineages {
         let sum: &mut Stored = pools.entry(pool).or_default();

@@ -62,6 +62,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     for (object, message, remedy) in survey.state.counts().into_iter().filter_map(super::counts::finding) {
         found.add_with_remedy(Check::LimitNear, object, message, remedy);
     }
+    if let Some(message) = super::counts::merges_behind(status) {
+        found.add(Check::MergesBehind, "snapshots".to_owned(), message);
+    }
     for node in &status.nodes {
         check_node(survey, node, &mut found);
         node.stores.iter().for_each(|store| check_store(node, store, &mut found));
@@ -354,7 +357,7 @@ fn check_reports(survey: &Survey, found: &mut Findings) {
 
 fn check_losses(survey: &Survey, found: &mut Findings) {
     let (map, losses) = (survey.state.map(), Losses::new(survey));
-    for volume in map.volumes.values().filter(|volume| volume.snapshot_of.is_none()) {
+    for volume in map.volumes.writable() {
         let loss = losses.of(volume);
         let what = match (loss.lost_groups.len(), volume.has_lost_blocks) {
             _ if loss.is_empty() => continue,
@@ -408,8 +411,8 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
         let [members, keepers] = misplaced(survey, &survey.state, pool);
         let policies: BTreeSet<&str> = map
             .volumes
-            .values()
-            .filter(|volume| volume.pool == pool.id && volume.snapshot_of.is_none())
+            .writable()
+            .filter(|volume| volume.pool == pool.id)
             .map(|volume| volume.policy.as_str())
             .collect();
         let policies = Vec::from_iter(policies).join(", ");
@@ -424,8 +427,7 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
 /// Reports volumes that clients on several nodes write to, unless they are meant for that.
 fn check_writers(survey: &Survey, found: &mut Findings) {
     let map = survey.state.map();
-    let files =
-        map.volumes.values().filter(|volume| volume.name.contains('/') && volume.snapshot_of.is_none());
+    let files = map.volumes.writable().filter(|volume| volume.name.contains('/'));
     for file in files.filter(|file| file.access == Access::Exclusive && !is_internal(&file.name)) {
         found.add(
             Check::PoolFileExclusive,
@@ -433,7 +435,7 @@ fn check_writers(survey: &Survey, found: &mut Findings) {
             "its access is exclusive".to_owned(),
         );
     }
-    for volume in map.volumes.values().filter(|volume| volume.access == Access::Any) {
+    for volume in map.volumes.writable().filter(|volume| volume.access == Access::Any) {
         let writes = |node: &&NodeId| {
             let data = survey.answers.get(node).and_then(|answer| answer.status.data.as_ref());
             data.is_some_and(|data| data.written_volumes.contains(&volume.id.0))

@@ -16,7 +16,7 @@ pub fn check(state: &ClusterState, mut add: impl FnMut(Check, String, String)) {
     let policies =
         BTreeMap::from_iter(state.policies().all().into_iter().map(|policy| (policy.name.clone(), policy)));
     let mut found = BTreeMap::<_, Vec<&str>>::new();
-    for volume in state.map().volumes.values().filter(|volume| state.has_label(volume)) {
+    for volume in state.map().volumes.writable().filter(|volume| state.has_label(volume)) {
         if let Some(mismatch) = policies.get(&volume.policy).and_then(|policy| state.mismatch(volume, policy))
         {
             found.entry((&volume.policy, mismatch)).or_default().push(&volume.name);

@@ -189,7 +189,7 @@ impl Count {
         for volume in own {
             let mut next = Some(volume.top);
             while let Some(layer) = next.filter(|layer| layers.insert(*layer)) {
-                next = state.map().layers.get(&(lineage, layer)).copied().flatten();
+                next = state.map().layers.parent(lineage, layer);
             }
         }
         layers.into_iter().map(|layer| self.usage.held_bytes(lineage, layer)).sum()

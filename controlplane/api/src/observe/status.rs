@@ -86,7 +86,8 @@ pub enum Wanted<'a> {
 
 /// Asks the nodes for the states and the used space of the wanted volumes.
 pub async fn of_volumes(context: &Context, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> {
-    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+    let only = if let Wanted::One(id) = wanted { Some([id; 2]) } else { None };
+    let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count_only(context, only, true));
     let mut statuses = volumes(&survey, wanted);
     let map = survey.state.map();
     let (losses, footprints) = (Losses::new(&survey), Footprints::new(&survey, &usage));
@@ -162,7 +163,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
     let known = &survey.state.map().volumes;
     let mut volumes: Vec<&Volume> = match wanted {
         Wanted::One(id) => known.get(&id).into_iter().collect(),
-        Wanted::Prefix("") => known.values().collect(),
+        Wanted::Prefix("") => known.writable().collect(),
         Wanted::Prefix(prefix) => known.with_prefix(prefix.to_owned()).collect(),
     };
     volumes.retain(|known| is_listed(known));
@@ -283,13 +284,19 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         leader: survey.leader.0,
         raft_term: survey.term,
         groups: Some(groups),
-        volume_count: u32::try_from(state.map().volumes.values().filter(|known| is_listed(known)).count())
+        volume_count: u32::try_from(state.map().volumes.writable().filter(|known| is_listed(known)).count())
             .expect("volume ids are 32 bits"),
         capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
         used_bytes: known().map(|(_, used)| used).sum(),
         saved_bytes: statuses.iter().flat_map(|node| &node.stores).map(|store| store.saved_bytes).sum(),
         fragment_bytes: keepers::fragment_bytes(survey),
         usable: fit::usable_space(survey),
+        merge_backlog: survey
+            .answers
+            .values()
+            .filter_map(|answer| Some(answer.status.data.as_ref()?.merge_backlog))
+            .min()
+            .unwrap_or(0),
         nodes: statuses,
         settings: Some(settings(state)),
         findings: Vec::new(),

@@ -69,7 +69,7 @@ fn effects(survey: &Survey, node: &Node, stopped: &[GroupId]) -> proto::NodePlan
 /// Plans a stop without a maintenance. The plan has a refusal unless the cluster surely goes on.
 pub fn stop(survey: &Survey, node: &Node) -> proto::NodePlan {
     let (map, mut stopped) = (survey.state.map(), stopped_groups(survey, node));
-    let pools = map.volumes.values().flat_map(|volume| map.pools_with_data(volume));
+    let pools = map.volumes.writable().flat_map(|volume| map.pools_with_data(volume));
     let used = BTreeSet::from_iter(pools.map(|(pool, _)| pool.id));
     stopped.retain(|group| used.contains(&group.pool()));
     let (plan, name) = (effects(survey, node, &stopped), &node.name);

@@ -98,7 +98,7 @@ impl Progress {
             }
             tokio::time::sleep(INTERVAL).await;
             let state = context.handle.state();
-            let is_truncating = state.map().volumes.values().any(|volume| volume.erasing_since.is_some());
+            let is_truncating = state.map().volumes.writable().any(|volume| volume.erasing_since.is_some());
             let has_data_work = is_truncating || !state.map().moves.is_empty();
             let usage = if has_data_work { Usage::count(&context).await } else { Usage::default() };
             context.progress.measure(&state, &usage, &used_bytes(&context, &state).await);
@@ -128,7 +128,8 @@ impl Progress {
             let left = left.filter(|_| one.marks.is_none() || usage.stored_bytes(one.to) != Some(0));
             add(move_id(*from, one), one.since.0, left, usage.stored_bytes(one.to));
         }
-        for (volume, since) in map.volumes.values().filter_map(|volume| Some((volume, volume.erasing_since?)))
+        for (volume, since) in
+            map.volumes.writable().filter_map(|volume| Some((volume, volume.erasing_since?)))
         {
             let behind = usage.used_bytes(volume);
             add(TaskKind::Erase.id(volume.id.0), since.0, behind, None);
@@ -226,7 +227,7 @@ pub fn list(survey: &Survey) -> Vec<TaskStatus> {
             detail,
         ))
     });
-    let truncations = map.volumes.values().filter(|volume| volume.erasing_since.is_some()).map(|volume| {
+    let truncations = map.volumes.writable().filter(|volume| volume.erasing_since.is_some()).map(|volume| {
         let (object, detail) = (format!("volume {}", volume.name), "the data behind its end".to_owned());
         let status =
             own(TaskKind::Erase, TaskKind::Erase.id(volume.id.0), (TaskState::Running, true), object, detail);

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use xsan_common::config::size::Size;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::timing::GATHER_WAIT;
-use xsan_protocol::ids::{Layer, Lineage, NodeId};
+use xsan_protocol::ids::{Layer, Lineage, NodeId, VolumeId};
 use xsan_protocol::map::{ClusterMap, Pool, Volume};
 use xsan_protocol::objects::volume_label;
 use xsan_protocol::proto;
@@ -72,25 +72,37 @@ pub type Recent = Arc<Mutex<Option<(Instant, Shared<BoxFuture<'static, Arc<Usage
 impl Usage {
     /// Asks the primaries of all groups.
     pub async fn count(context: &Context) -> Self {
-        let (replies, groups) = Self::ask(context).await;
+        Self::count_only(context, None, false).await
+    }
+
+    /// Like `count`, but the result holds only for the volumes with these ids, or for no snapshot. It then has no `held_bytes`.
+    pub async fn count_only(
+        context: &Context,
+        volumes: Option<[VolumeId; 2]>,
+        skips_snapshots: bool,
+    ) -> Self {
+        let [first_volume, last_volume] = volumes.map_or([0; 2], |ends| ends.map(|id| id.0));
+        let wanted = proto::UsageRequest { first_volume, last_volume, skips_snapshots };
+        let (replies, groups) = Self::ask(context, wanted).await;
         Self::sum(replies.into_iter(), groups)
     }
 
     /// Like `count`, and returns whether all groups were counted. Otherwise its numbers are lower bounds.
     pub async fn count_at_least(context: &Context) -> (Self, bool) {
-        let (replies, groups) = Self::ask(context).await;
+        let (replies, groups) = Self::ask(context, proto::UsageRequest::default()).await;
         let counted = replies.iter().map(|reply| reply.groups as usize).sum::<usize>();
         // During a change of primaries, a group can count twice.
         (Self::sum(replies.into_iter(), counted.min(groups)), counted == groups)
     }
 
     /// Returns the replies, and the number of all groups.
-    async fn ask(context: &Context) -> (Vec<proto::UsageReply>, usize) {
+    async fn ask(context: &Context, wanted: proto::UsageRequest) -> (Vec<proto::UsageReply>, usize) {
         let state = context.handle.state();
         let primaries: BTreeSet<NodeId> =
             state.map().groups.values().filter_map(|group| group.primary).collect();
         let nodes = primaries.iter().filter_map(|node| state.map().nodes.get(node));
-        let replies = join_all(nodes.map(|node| timeout(GATHER_WAIT, fan_out::usage(context, node)))).await;
+        let replies =
+            join_all(nodes.map(|node| timeout(GATHER_WAIT, fan_out::usage(context, node, wanted)))).await;
         (replies.into_iter().flatten().flatten().collect(), state.map().groups.len())
     }
 
@@ -201,13 +213,12 @@ impl Usage {
 
 /// Whether a lineage surely has no data. The clients of a failed node must not wait for a count that cannot be complete.
 pub async fn is_empty(context: Context, lineage: Lineage) -> bool {
-    context.probes.broken_ports().is_empty() && Usage::count(&context).await.stored_bytes(lineage) == Some(0)
+    context.probes.broken_ports().is_empty()
+        && Usage::count_only(&context, None, true).await.stored_bytes(lineage) == Some(0)
 }
 
 #[cfg(test)]
 mod tests {
-    use xsan_protocol::ids::VolumeId;
-
     use super::*;
     use xsan_control_core::sample;
 

@@ -141,9 +141,11 @@ impl Deciders {
 
     /// Brings long work one step forward.
     fn continue_work(&mut self, now: BootTime, state: &ClusterState, leases: &LeaseTable) -> Option<Command> {
-        let searched = |node, lineage| self.reports.searched(node, state.registered(node), lineage);
+        let of_layer =
+            |node, lineage, layer| self.reports.searched(node, state.registered(node), lineage, layer);
+        let searched = |node, lineage| of_layer(node, lineage, None);
         moves::decide(now, state, leases, searched)
-            .or_else(|| self.merges.decide(state, searched))
+            .or_else(|| self.merges.decide(state, of_layer))
             .or_else(|| self.upkeep.decide(now, state, searched))
     }
 

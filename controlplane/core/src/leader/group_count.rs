@@ -48,7 +48,7 @@ pub enum Obstacle {
 /// Returns the pools with volumes whose number of groups changes, or should.
 pub fn changes(state: &ClusterState) -> Vec<Change<'_>> {
     let mut sizes: BTreeMap<PoolId, u64> = BTreeMap::new();
-    let volumes = || state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());
+    let volumes = || state.map().volumes.writable();
     // A move that goes back begins in the successor.
     let pool_of = |volume: &Volume| match state.changes_group_count(volume.lineage) {
         true => volume.pool.min(state.destination(volume)),

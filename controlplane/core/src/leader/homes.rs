@@ -64,7 +64,7 @@ impl Homes {
         if !state.policies().has_home() {
             return self.away.clear();
         }
-        let open = state.map().volumes.values().filter(|volume| !volume.attached_nodes.is_empty());
+        let open = state.map().volumes.writable().filter(|volume| !volume.attached_nodes.is_empty());
         let lineages: BTreeSet<Lineage> = open.map(|volume| volume.lineage).collect();
         let away = lineages.into_iter().filter_map(|lineage| {
             let pool = state.writers_pool(lineage)?;

@@ -1,50 +1,75 @@
-//! Decides when an empty layer can be dropped from the map.
+//! Decides when empty layers can be dropped from the map.
 //!
-//! Primaries move the units of some layers into the layers below (`ClusterMap::merges`).
-//! No unit ever returns. So the layer is empty once the present primary of each group has searched
+//! Primaries move the units of some layers into the layers below (`map::Merges`).
+//! No unit ever returns. So a layer is empty once the present primary of each group has searched
 //! all of its blocks under a map that names the merge.
 
 use std::collections::BTreeMap;
 
-use xsan_formats::ids::{Lineage, MapVersion, NodeId};
-use xsan_formats::map::{Merge, Volume};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{Layer, Lineage, MapVersion, NodeId, PoolId};
+use xsan_formats::map::{self, Volume, layer_message};
 use xsan_formats::mutation::Mutation;
 
 use crate::state::ClusterState;
-use crate::state::command::{Command, DropLayer};
+use crate::state::command::{Command, DropLayer, DropLayers};
+
+/// Most layers that one command drops. Raft's heartbeats wait behind it.
+const DROPS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
-pub struct Merges {
-    /// The merges of the map `version`. To find them takes a look at each layer.
-    present: BTreeMap<Lineage, Merge>,
-    version: MapVersion,
-    /// The merges that this leader has seen, and since which map.
-    since: BTreeMap<(Lineage, Merge), MapVersion>,
-}
+pub struct Merges(map::Merges);
 
 impl Merges {
-    /// Returns the command that drops an empty layer, if there is one.
+    /// Returns the command that drops empty layers, if there are any.
     ///
-    /// `searched` returns the newest map under which a node has searched a lineage in all groups that it leads.
+    /// `searched` returns the newest map under which a node has searched a lineage or layer in all groups that it leads.
     pub fn decide(
         &mut self,
         state: &ClusterState,
-        searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
+        searched: impl Fn(NodeId, Lineage, Option<Layer>) -> Option<MapVersion>,
     ) -> Option<Command> {
-        if self.version != state.version() {
-            (self.present, self.version) = (state.map().merges(), state.version());
-            self.since.retain(|(lineage, merge), _| self.present.get(lineage) == Some(merge));
+        self.0.update(state.map());
+        let (is_joint, mut pools) = (state.feature_level() >= FeatureLevel::JOINT_MERGES, BTreeMap::new());
+        let mut empty = self.0.running().filter(|&(lineage, layer, since)| {
+            let Some(volume) = state.map().volumes.of_lineage(lineage).next() else { return false };
+            let primaries = pools.entry(volume.pool).or_insert_with(|| Primaries::of(state, volume.pool));
+            let searched = |node| searched(node, lineage, is_joint.then_some(layer));
+            primaries.as_ref().is_some_and(|primaries| primaries.have_searched(since, searched))
+                || Mutation::LayerDroppedEarly.is_on()
+        });
+        if !is_joint {
+            let (lineage, from, _) = empty.next()?;
+            let into = state.map().layers.parent(lineage, from)?;
+            return Some(Command::DropLayer(DropLayer { lineage: lineage.0, from: from.0, into: into.0 }));
         }
-        self.present.iter().find_map(|(&lineage, &merge)| {
-            let since = *self.since.entry((lineage, merge)).or_insert(state.version());
-            let volume = state.map().volumes.of_lineage(lineage).next()?;
-            let is_empty = is_searched(state, volume, since, &searched);
-            (is_empty || Mutation::LayerDroppedEarly.is_on()).then_some(Command::DropLayer(DropLayer {
-                lineage: lineage.0,
-                from: merge.from.0,
-                into: merge.into.0,
-            }))
-        })
+        let layers =
+            empty.take(DROPS_MAX).map(|(lineage, layer, _)| layer_message((&(lineage, layer), &None)));
+        let layers = Vec::from_iter(layers);
+        (!layers.is_empty()).then_some(Command::DropLayers(DropLayers { layers }))
+    }
+}
+
+/// The nodes that lead groups of a pool, each with the newest map in which it has got one.
+struct Primaries(BTreeMap<NodeId, MapVersion>);
+
+impl Primaries {
+    /// `None`: a group has no primary that runs.
+    fn of(state: &ClusterState, pool: PoolId) -> Option<Self> {
+        let mut nodes = BTreeMap::<_, MapVersion>::new();
+        for id in state.map().pools.get(&pool)?.groups() {
+            let group = state.map().groups.get(&id)?;
+            // The primary may still be named with an earlier run of its data process.
+            let primary =
+                group.member(group.primary?).filter(|one| state.is_registered(one.node, one.incarnation))?;
+            let since = nodes.entry(primary.node).or_default();
+            *since = state.histories().primary_since(id).max(*since);
+        }
+        Some(Self(nodes))
+    }
+
+    fn have_searched(&self, since: MapVersion, searched: impl Fn(NodeId) -> Option<MapVersion>) -> bool {
+        self.0.iter().all(|(node, leads_since)| searched(*node) >= Some(since.max(*leads_since)))
     }
 }
 
@@ -55,17 +80,8 @@ pub fn is_searched(
     since: MapVersion,
     searched: impl Fn(NodeId, Lineage) -> Option<MapVersion>,
 ) -> bool {
-    let is_searched = |group| {
-        let needed = since.max(state.histories().primary_since(group));
-        let Some(group) = state.map().groups.get(&group) else { return false };
-        let primary = group.primary.and_then(|primary| group.member(primary));
-        // The primary may still be named with an earlier run of its data process.
-        let primary = primary.filter(|member| state.is_registered(member.node, member.incarnation));
-        primary
-            .and_then(|member| searched(member.node, volume.lineage))
-            .is_some_and(|version| version >= needed)
-    };
-    state.map().pools.get(&volume.pool).is_some_and(|pool| pool.groups().all(is_searched))
+    let primaries = Primaries::of(state, volume.pool);
+    primaries.is_some_and(|primaries| primaries.have_searched(since, |node| searched(node, volume.lineage)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use xsan_formats::ids::{GroupId, Incarnation, Lineage, MapVersion, NodeId, StoreId};
+use xsan_formats::ids::{GroupId, Incarnation, Layer, Lineage, MapVersion, NodeId, StoreId};
 use xsan_formats::proto;
 
 use super::usage::{StoreSpace, Usage};
@@ -35,15 +35,16 @@ impl SpaceReports {
         self.reports.insert(node, (incarnation, report));
     }
 
-    /// The map under which a data process has searched a lineage in all groups that it leads.
+    /// The map under which a data process has searched a lineage, or one of its layers, in all groups that it leads.
     pub fn searched(
         &self,
         node: NodeId,
         incarnation: Option<Incarnation>,
         lineage: Lineage,
+        layer: Option<Layer>,
     ) -> Option<MapVersion> {
         let (of, report) = self.reports.get(&node)?;
-        (Some(*of) == incarnation).then(|| report.searched_for(lineage))
+        (Some(*of) == incarnation).then(|| report.searched_for(lineage, layer))
     }
 
     /// Returns the space that is known now.
@@ -104,7 +105,7 @@ mod tests {
             replicas,
             ..Default::default()
         };
-        proto::SpaceReport::new(vec![store], 0, Vec::new())
+        proto::SpaceReport::new(vec![store], &Default::default())
     }
 
     #[test]

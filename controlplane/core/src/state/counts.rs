@@ -1,7 +1,5 @@
 //! The things that a cluster collects with age, each with its limit.
 
-use xsan_formats::limits::LAYERS_MAX;
-
 use super::ClusterState;
 
 /// Something that the cluster refuses to make beyond `max`.
@@ -40,7 +38,7 @@ impl ClusterState {
     pub fn counts(&self) -> [Count; 4] {
         [
             (Counted::Volumes, self.map.volumes.len() as u64, self.volumes_max() as u64),
-            (Counted::Layers, self.map.layers.len() as u64, LAYERS_MAX as u64),
+            (Counted::Layers, self.map.layers.len() as u64, self.layers_max() as u64),
             (Counted::LayerNumbers, self.map.layer_end.0.into(), u32::MAX.into()),
             (Counted::VolumeNumbers, self.next.volume.0.into(), u32::MAX.into()),
         ]

@@ -9,7 +9,7 @@ use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, NodeId, VolumeId};
 use xsan_formats::limits::{
-    CLAIMS_MAX, HOLDS_MAX, LAYERS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
+    CLAIMS_MAX, HOLDS_MAX, NAME_BYTES_MAX, NODES_MAX, POLICIES_MAX, POOLS_MAX, REPLICAS_MAX,
     SNAPSHOT_NAME_BYTES_MAX, TASKS_MAX, VOLUME_BYTES_MAX,
 };
 use xsan_formats::objects::describe_volume;
@@ -194,9 +194,9 @@ pub enum StateError {
     #[error("{name} is a volume; name one of its snapshots")]
     NotASnapshot { name: String },
     #[error(
-        "the cluster has {LAYERS_MAX} layers, which is the limit; delete snapshots, and wait until their layers are empty"
+        "the cluster has {max} layers, which is the limit; delete snapshots, and wait until their layers are empty"
     )]
-    TooManyLayers,
+    TooManyLayers { max: usize },
     #[error("the cluster has {POLICIES_MAX} policies, which is the limit")]
     TooManyPolicies,
     #[error("volume {name} is attached to {} and can only grow; to shrink it, close it there first", nodes.join(", "))]
@@ -420,7 +420,7 @@ impl StateError {
             Self::ClusterFull
             | Self::TooManyVolumes { .. }
             | Self::TooManyPolicies
-            | Self::TooManyLayers
+            | Self::TooManyLayers { .. }
             | Self::TooManyHolds { .. }
             | Self::IdsUsedUp { .. } => Code::ClusterFull,
             Self::LifeNotRegistered { .. } => Code::LifeNotRegistered,
@@ -570,7 +570,7 @@ impl StateError {
             Self::ClusterFull
             | Self::TooManyVolumes { .. }
             | Self::TooManyPolicies
-            | Self::TooManyLayers
+            | Self::TooManyLayers { .. }
             | Self::TooManyClaims
             | Self::OwnerInvalid { .. }
             | Self::TooManyTasks

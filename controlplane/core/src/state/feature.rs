@@ -30,7 +30,12 @@ impl ClusterState {
         if self.feature_level() < FeatureLevel::GUARDS && level >= FeatureLevel::GUARDS {
             self.record_earlier_losses(touched);
         }
+        let had_layer_records = self.has_layer_records();
         self.map.feature_level = level;
+        if self.has_layer_records() && !had_layer_records {
+            touched.layers.extend(self.map.layers.keys());
+            touched.lineages.extend(self.map.layers.keys().map(|(lineage, _)| *lineage));
+        }
         touched.settings = true;
         Ok(Reply::Done)
     }

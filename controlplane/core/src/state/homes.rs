@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{Layer, Lineage, NodeId, PoolId, StoreId, VolumeId};
+use xsan_formats::ids::{Lineage, NodeId, PoolId, StoreId, VolumeId};
 use xsan_formats::limits::{GROUPS_PER_HOME, GROUPS_PER_POOL, HOME_POOLS_MAX, STORE_HOME_GROUPS_MAX};
 use xsan_formats::map::{Access, Pool, Volume};
 use xsan_formats::objects::is_internal;
@@ -288,8 +288,7 @@ impl ClusterState {
         self.volumes.edit(id).is_unopened = false;
         let volume = &self.map.volumes[&id];
         let Volume { lineage, created_unix_ms, .. } = *volume;
-        let has_layers =
-            self.map.layers.range((lineage, Layer(0))..=(lineage, Layer(u32::MAX))).next().is_some();
+        let has_layers = self.map.layers.of_lineage(lineage).next().is_some();
         let is_plain = !has_layers && !self.is_in_move(lineage) && volume.erasing_since.is_none();
         if !is_plain
             || !self.may_settle(volume, self.locality(volume), node)

@@ -34,8 +34,9 @@ pub enum Key {
     Group(GroupId),
     Volume(VolumeId),
     Policy(u32),
-    /// The layers of a lineage that had snapshots.
+    /// The move of a lineage, and below level `JOINT_MERGES` its layers.
     Lineage(Lineage),
+    Layer(Lineage, Layer),
     Catalog,
     Roster,
     Nvme,
@@ -69,6 +70,9 @@ impl Key {
             // The letter `p` is that of the pools.
             Self::Policy(id) => (b'r', id),
             Self::Lineage(id) => (b'l', u32::try_from(id.0).expect("a lineage has the number of a volume")),
+            Self::Layer(id, layer) => {
+                return [Self::Lineage(id).encode(), layer.0.to_be_bytes().into()].concat();
+            }
         };
         let mut bytes = vec![letter];
         bytes.extend_from_slice(&id.to_be_bytes());
@@ -93,8 +97,15 @@ impl ClusterState {
         records.extend(touched.groups.iter().map(group));
         records.extend(touched.volumes.iter().map(volume));
         records.extend(touched.policies.iter().map(policy));
-        let lineage = |id: &Lineage| (Key::Lineage(*id), self.lineage_record(*id).map(|r| r.encode_to_vec()));
-        records.extend(touched.lineages.iter().map(lineage));
+        for id in &touched.lineages {
+            let layers = self.map.layers.of_lineage(*id).take_while(|_| !self.has_layer_records());
+            let record = lineage_record(*id, layers, self.map.moves.get(id));
+            records.push((Key::Lineage(*id), record.map(|r| r.encode_to_vec())));
+        }
+        for key @ &(id, layer) in &touched.layers {
+            let record = lineage_record(id, self.map.layers.get(key).map(|parent| (layer, *parent)), None);
+            records.push((Key::Layer(id, layer), record.map(|r| r.encode_to_vec())));
+        }
         records.extend(touched.catalog.then(|| (Key::Catalog, Some(self.catalog.encode_to_vec()))));
         records.extend(touched.roster.then(|| (Key::Roster, Some(self.roster().encode_to_vec()))));
         records.extend(touched.nvme.then(|| (Key::Nvme, Some(self.nvme.encode_to_vec()))));
@@ -113,6 +124,7 @@ impl ClusterState {
             volumes: self.map.volumes.keys().copied().collect(),
             policies: self.policies.records().keys().copied().collect(),
             lineages: self.lineages(),
+            layers: self.map.layers.keys().copied().take_while(|_| self.has_layer_records()).collect(),
             settings: true,
             catalog: self.has_catalog(),
             roster: self.has_roster(),
@@ -124,6 +136,7 @@ impl ClusterState {
     pub fn image(&self) -> proto::StateImage {
         let mut groups: Vec<_> = self.map.groups.keys().copied().collect();
         groups.sort_unstable();
+        let whole = |id| lineage_record(id, self.map.layers.of_lineage(id), self.map.moves.get(&id));
         proto::StateImage {
             head: Some(self.head()),
             nodes: self.map.nodes.keys().filter_map(|id| self.node_record(*id)).collect(),
@@ -131,7 +144,7 @@ impl ClusterState {
             groups: groups.into_iter().filter_map(|id| self.group_record(id)).collect(),
             volumes: self.map.volumes.keys().filter_map(|id| self.volume_record(*id)).collect(),
             policies: self.policies.records().keys().filter_map(|id| self.policy_record(*id)).collect(),
-            lineages: self.lineages().into_iter().filter_map(|id| self.lineage_record(id)).collect(),
+            lineages: self.lineages().into_iter().filter_map(whole).collect(),
             catalog: self.has_catalog().then(|| self.catalog().clone()),
             roster: self.has_roster().then(|| self.roster().clone()),
             nvme: (self.nvme.version != 0).then(|| proto::NvmeTable::clone(&self.nvme)),
@@ -291,14 +304,6 @@ impl ClusterState {
         with_layers.chain(self.map.moves.keys().copied()).collect()
     }
 
-    fn lineage_record(&self, id: Lineage) -> Option<proto::LineageRecord> {
-        let layers = self.map.layers.range((id, Layer(0))..=(id, Layer(u32::MAX)));
-        let layers: Vec<_> = layers.map(layer_message).collect();
-        let moves = self.map.moves.get(&id).map(|one| one.to_message(id));
-        let is_known = !layers.is_empty() || moves.is_some();
-        is_known.then_some(proto::LineageRecord { lineage: id.0, layers, moves })
-    }
-
     fn load_head(&mut self, head: proto::StateHead) -> Result<(), ImageError> {
         let pool = u16::try_from(head.next_pool).map_err(|_| ImageError::Field { field: "next_pool" })?;
         let change = SettingsChange {
@@ -393,6 +398,17 @@ impl ClusterState {
         }
         Ok(())
     }
+}
+
+fn lineage_record(
+    id: Lineage,
+    layers: impl IntoIterator<Item = (Layer, Option<Layer>)>,
+    moves: Option<&Move>,
+) -> Option<proto::LineageRecord> {
+    let layers =
+        Vec::from_iter(layers.into_iter().map(|(layer, parent)| layer_message((&(id, layer), &parent))));
+    let (is_known, moves) = (!layers.is_empty() || moves.is_some(), moves.map(|one| one.to_message(id)));
+    is_known.then_some(proto::LineageRecord { lineage: id.0, layers, moves })
 }
 
 fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, ImageError> {

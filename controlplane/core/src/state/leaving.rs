@@ -9,7 +9,6 @@
 //! - The move is never reversed. In the new lineage, the volume overwrites its copies of the shared layers.
 
 use xsan_formats::ids::{Lineage, VolumeId};
-use xsan_formats::limits::LAYERS_MAX;
 use xsan_formats::map::{Move, Volume};
 use xsan_formats::proto::command::LeaveFamily;
 
@@ -53,9 +52,7 @@ impl ClusterState {
             self.map.volumes[&id].is_leaving = true;
             touched.volumes.insert(id);
         }
-        if self.map.layers.len() + self.map.leaving_layers(volume.lineage).len() > LAYERS_MAX {
-            return Err(StateError::TooManyLayers);
-        }
+        self.check_layers_fit(self.map.leaving_layers(volume.lineage).len())?;
         self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
         let marks = Some(self.new_layer());
         self.begin_move(volume.lineage, pool, marks, touched);
@@ -65,8 +62,9 @@ impl ClusterState {
 
     /// Gives the leaving volumes and their layers the new lineage. The family keeps the layers that it still reads.
     pub(super) fn switch_part(&mut self, from: Lineage, Move { to, pool, .. }: Move, touched: &mut Touched) {
-        let layers = self.map.leaving_layers(from);
-        self.map.layers.extend(layers.iter().map(|(layer, parent)| ((to, *layer), *parent)));
+        for (layer, parent) in self.map.leaving_layers(from) {
+            self.set_layer((to, layer), parent, touched);
+        }
         let leaving = self.map.volumes.of_lineage(from).filter(|volume| volume.is_leaving);
         for volume in Vec::from_iter(leaving.cloned()) {
             let (id, top) = (volume.id, volume.top);

@@ -35,6 +35,7 @@ pub mod image;
 pub mod invariants;
 mod keepers;
 pub mod labels;
+mod layers;
 mod leaving;
 mod limits;
 mod lists;
@@ -65,7 +66,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{GroupId, Lineage, MapVersion, NodeId, PoolId, VolumeId};
+use xsan_formats::ids::{GroupId, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::{ClusterMap, Node, Pool, change_where};
 use xsan_formats::placement::Candidate;
@@ -169,8 +170,9 @@ pub struct Touched {
     pub groups: BTreeSet<GroupId>,
     pub volumes: BTreeSet<VolumeId>,
     pub policies: BTreeSet<u32>,
-    /// Lineages whose layers changed.
+    /// Lineages whose move changed, or below level `JOINT_MERGES` their layers.
     pub lineages: BTreeSet<Lineage>,
+    pub layers: BTreeSet<(Lineage, Layer)>,
     /// Whether settings, tasks, links or the feature level changed. All are in the head, which is always written.
     pub settings: bool,
     /// Whether object stores, buckets or keys changed.
@@ -188,7 +190,8 @@ impl Touched {
             && self.volumes.is_empty()
             && self.policies.is_empty()
             && self.mirrors.is_empty()
-            && self.lineages.is_empty();
+            && self.lineages.is_empty()
+            && self.layers.is_empty();
         no_object && !self.settings && !self.catalog && !self.roster && !self.nvme
     }
 
@@ -199,6 +202,7 @@ impl Touched {
         self.volumes.extend(other.volumes);
         self.policies.extend(other.policies);
         self.lineages.extend(other.lineages);
+        self.layers.extend(other.layers);
         self.settings |= other.settings;
         self.catalog |= other.catalog;
         self.roster |= other.roster;

@@ -209,7 +209,7 @@ impl ClusterState {
 
     /// The volumes of a lineage, without snapshots.
     pub fn volumes_of(&self, lineage: Lineage) -> impl Iterator<Item = &Volume> {
-        self.map.volumes.of_lineage(lineage).filter(|volume| volume.snapshot_of.is_none())
+        self.map.volumes.writable_of(lineage)
     }
 
     /// Begins to move a lineage to another pool.
@@ -294,11 +294,9 @@ impl ClusterState {
             touched.volumes.insert(volume.id);
             self.map.volumes.insert(volume.id, Volume { lineage: to, pool, ..volume });
         }
-        let layers = self.map.layers.range((from, Layer(0))..=(from, Layer(u32::MAX)));
-        let layers: Vec<_> = layers.map(|((_, layer), parent)| (*layer, *parent)).collect();
-        for (layer, parent) in layers {
-            self.map.layers.remove(&(from, layer));
-            self.map.layers.insert((to, layer), parent);
+        for (layer, parent) in Vec::from_iter(self.map.layers.of_lineage(from)) {
+            self.remove_layer((from, layer), touched);
+            self.set_layer((to, layer), parent, touched);
         }
         touched.lineages.insert(to);
     }

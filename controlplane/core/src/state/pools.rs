@@ -26,7 +26,7 @@ fn pool_of(name: &str) -> Option<&str> {
 impl ClusterState {
     /// All volumes that are the parent of a pool.
     pub fn pool_parents(&self) -> impl Iterator<Item = &Volume> {
-        self.map.volumes.values().filter(|volume| !volume.libvirt_pool.is_empty())
+        self.map.volumes.writable().filter(|volume| !volume.libvirt_pool.is_empty())
     }
 
     pub fn pool_parent(&self, pool: &str) -> Option<&Volume> {

@@ -14,22 +14,18 @@
 //! If a process does not confirm in time, `EndSnapshot` only ends the freeze.
 //! The layers are then as after the deletion of a snapshot.
 //!
-//! Invariants
-//! - A layer exists as long as it is the top of a volume or snapshot, or the parent of another layer.
-//! - Layers are never used again. So a stale replica never shows old data in a new layer.
+//! `layers` adds and removes the layers.
 
 mod table;
 
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{Layer, Lineage, VolumeHandle, VolumeId};
-use xsan_formats::limits::{LAYERS_MAX, SNAPSHOT_NAME_BYTES_MAX};
-use xsan_formats::map::{Access, Frozen, Limits, Merge, Volume};
+use xsan_formats::ids::{Layer, VolumeHandle, VolumeId};
+use xsan_formats::limits::SNAPSHOT_NAME_BYTES_MAX;
+use xsan_formats::map::{Access, Frozen, Limits, Volume};
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::LimitsChange;
 
-use super::command::{
-    BeginSnapshot, CloneSnapshot, DropLayer, EndSnapshot, Flatten, NewSnapshots, Reply, RollBack,
-};
+use super::command::{BeginSnapshot, CloneSnapshot, EndSnapshot, Flatten, NewSnapshots, Reply, RollBack};
 use super::error::StateError;
 use super::file_snapshots::SCHEDULED_CONTENT_ID;
 use super::limits::with_own;
@@ -140,10 +136,7 @@ impl ClusterState {
             return Err(StateError::TooManyVolumes { max: self.volumes_max() });
         }
         // The first snapshot of a volume also lists its first layer.
-        if self.map.layers.len() + 2 * new.snapshots.len() > LAYERS_MAX {
-            return Err(StateError::TooManyLayers);
-        }
-        Ok(())
+        self.check_layers_fit(2 * new.snapshots.len())
     }
 
     /// Step 1, for volumes that exist and are not frozen.
@@ -153,10 +146,9 @@ impl ClusterState {
         let since = self.next_version();
         for (id, _) in &new.snapshots {
             let frozen = Frozen { since, snapshot: VolumeHandle::from_counter(self.new_layer()) };
-            let Volume { lineage, top: below, .. } = self.map.volumes[id];
-            let top = self.add_layer(lineage, below, touched);
-            let volume = self.map.volumes.get_mut(id).expect("the caller has found it");
-            (volume.top, volume.frozen) = (top, Some(frozen));
+            let volume = self.map.volumes[id].clone();
+            let top = self.add_layer(volume.lineage, volume.top, touched);
+            self.map.volumes.insert(*id, Volume { top, frozen: Some(frozen), ..volume });
             touched.volumes.insert(*id);
         }
         self.tasks.on_snapshot_begun(new.request);
@@ -228,64 +220,6 @@ impl ClusterState {
         touched.volumes.insert(id);
     }
 
-    /// Takes the next unused number for a layer, a handle or a fencing token.
-    pub(super) fn new_layer(&mut self) -> Layer {
-        let layer = self.map.layer_end.max(Layer(1));
-        self.map.layer_end = Layer(layer.0 + 1);
-        layer
-    }
-
-    /// Adds a layer on top of `below`.
-    fn add_layer(&mut self, lineage: Lineage, below: Layer, touched: &mut Touched) -> Layer {
-        // Lineages without snapshots list no layer.
-        self.map.layers.entry((lineage, below)).or_insert(None);
-        let layer = self.new_layer();
-        self.map.layers.insert((lineage, layer), Some(below));
-        touched.lineages.insert(lineage);
-        layer
-    }
-
-    /// Removes a layer that nothing uses any more, with all such layers below it.
-    pub(super) fn drop_unused_layer(&mut self, lineage: Lineage, layer: Layer, touched: &mut Touched) {
-        let mut next = Some(layer);
-        while let Some(layer) = next {
-            let is_top = self.map.volumes.of_lineage(lineage).any(|volume| volume.top == layer);
-            let mut above = self.map.layers.range((lineage, layer)..=(lineage, Layer(u32::MAX)));
-            if is_top || above.any(|(_, parent)| *parent == Some(layer)) {
-                return;
-            }
-            // Lineages without snapshots list no layer.
-            let Some(parent) = self.map.layers.remove(&(lineage, layer)) else { return };
-            touched.lineages.insert(lineage);
-            next = parent;
-        }
-    }
-
-    /// Removes a layer whose units have moved into the one below. Does nothing if the merge has changed.
-    pub(super) fn drop_layer(
-        &mut self,
-        command: &DropLayer,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
-        let lineage = Lineage(command.lineage);
-        let merge = Merge { from: Layer(command.from), into: Layer(command.into) };
-        if self.map.merge_of(lineage) != Some(merge) {
-            return Ok(Reply::Done);
-        }
-        self.map.layers.remove(&(lineage, merge.from));
-        let above = self.map.layers.range((lineage, merge.from)..=(lineage, Layer(u32::MAX)));
-        let above = above.filter(|(_, parent)| **parent == Some(merge.from));
-        let above: Vec<_> = above.map(|(key, _)| *key).collect();
-        self.map.layers.extend(above.into_iter().map(|key| (key, Some(merge.into))));
-        let is_above = |volume: &Volume| (volume.lineage, volume.top) == (lineage, merge.from);
-        self.map.volumes.change_where(is_above, |volume| {
-            volume.top = merge.into;
-            touched.volumes.insert(volume.id);
-        });
-        touched.lineages.insert(lineage);
-        Ok(Reply::Done)
-    }
-
     pub(super) fn clone_snapshot(
         &mut self,
         new: &CloneSnapshot,
@@ -311,9 +245,7 @@ impl ClusterState {
         if self.map.volumes.len() >= self.volumes_max() {
             return Err(StateError::TooManyVolumes { max: self.volumes_max() });
         }
-        if self.map.layers.len() >= LAYERS_MAX {
-            return Err(StateError::TooManyLayers);
-        }
+        self.check_layers_fit(1)?;
         self.check_pool_size(&new.name, snapshot.size_bytes, None)?;
         let id = self.next.volume;
         let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
@@ -419,8 +351,7 @@ impl ClusterState {
     }
 
     pub(super) fn has_room_for_layers(&self, count: u32) -> bool {
-        self.map.layer_end.0.checked_add(count + 3).is_some()
-            && self.map.layers.len() + count as usize <= LAYERS_MAX
+        self.map.layer_end.0.checked_add(count + 3).is_some() && self.check_layers_fit(count as usize).is_ok()
     }
 
     /// Replaces the top of a volume by a new layer on `below`, which belongs to the lineage of `relative`.
@@ -432,9 +363,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<(), StateError> {
         self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
-        if self.map.layers.len() >= LAYERS_MAX {
-            return Err(StateError::TooManyLayers);
-        }
+        self.check_layers_fit(1)?;
         let (old, theirs) = (self.map.volumes[&id].clone(), &self.map.volumes[&relative]);
         let (lineage, pool, was_compressed) =
             (theirs.lineage, theirs.pool, theirs.was_compressed || old.was_compressed);

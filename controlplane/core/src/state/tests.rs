@@ -322,7 +322,7 @@ fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     use prost::Message;
     use xsan_formats::limits::{
         API_MESSAGE_MAX, LINK_FRAME_MAX, MAP_PART_BYTES, NAME_BYTES_MAX, NODES_MAX, VOLUME_MESSAGE_MAX,
-        VOLUMES_MAX,
+        VOLUMES_MAX, VOLUMES_MAX_FOURTH,
     };
 
     let mut state = cluster();
@@ -334,7 +334,7 @@ fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     largest.attached_nodes = vec![NodeId(u32::MAX); NODES_MAX];
     largest.tokens = vec![FencingToken(u32::MAX); NODES_MAX];
     largest.owner = "o".repeat(NAME_BYTES_MAX);
-    for number in 2..=VOLUMES_MAX {
+    for number in 2..=VOLUMES_MAX_FOURTH {
         let id = VolumeId(number as u32);
         let lineage = xsan_formats::ids::Lineage(u64::MAX);
         state.map.volumes.insert(id, xsan_formats::map::Volume { id, lineage, ..largest.clone() });
@@ -342,13 +342,16 @@ fn a_map_with_the_largest_number_of_volumes_can_be_sent() {
     let message = proto::ClusterMap::from(&state.map);
     let volumes = message.volumes.iter().map(|volume| volume.encoded_len() + 4);
     assert!(volumes.max() <= Some(VOLUME_MESSAGE_MAX));
-    assert!(message.encoded_len() <= API_MESSAGE_MAX);
+    assert!(message.encoded_len() * (VOLUMES_MAX / VOLUMES_MAX_FOURTH) <= API_MESSAGE_MAX);
     let parts = state.map.changes_since(&xsan_formats::map::ClusterMap::default());
     assert!(
         parts
             .iter()
             .all(|part| part.encoded_len() <= 2 * MAP_PART_BYTES && part.encoded_len() <= LINK_FRAME_MAX)
     );
+    for id in (VOLUMES_MAX_FOURTH + 1..=VOLUMES_MAX).map(|number| VolumeId(number as u32)) {
+        state.map.volumes.insert(id, xsan_formats::map::Volume { id, ..Default::default() });
+    }
     assert_eq!(refused(&mut state, new_volume("one-more", 2)), Code::ClusterFull);
     assert!(matches!(state.apply(&new_volume("vm", 1)).0, Reply::Volume(_)), "the volume exists already");
 }

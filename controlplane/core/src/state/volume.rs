@@ -13,7 +13,8 @@ use xsan_formats::ids::{
     Epoch, Incarnation, Layer, Lineage, MapVersion, NodeId, PoolId, VolumeHandle, VolumeId,
 };
 use xsan_formats::limits::{
-    GROUPS_PER_POOL, POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_OLD,
+    GROUPS_PER_POOL, POOLS_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUMES_MAX, VOLUMES_MAX_FOURTH,
+    VOLUMES_MAX_OLD,
 };
 use xsan_formats::map::{Group, Member, Pool, Volume};
 use xsan_formats::objects::{describe_volume, is_internal};
@@ -129,7 +130,11 @@ impl ClusterState {
 
     /// Maximum number of volumes and snapshots.
     pub(super) fn volumes_max(&self) -> usize {
-        if self.map.feature_level < FeatureLevel::POLICIES { VOLUMES_MAX_OLD } else { VOLUMES_MAX }
+        match self.map.feature_level {
+            level if level < FeatureLevel::POLICIES => VOLUMES_MAX_OLD,
+            level if level < FeatureLevel::MANY_SNAPSHOTS => VOLUMES_MAX_FOURTH,
+            _ => VOLUMES_MAX,
+        }
     }
 
     /// Returns a pool like `wanted` for the named volume. Creates it with all its groups on first use.
@@ -215,7 +220,8 @@ impl ClusterState {
     pub fn unused_pools(&self) -> BTreeSet<PoolId> {
         let mut unused: BTreeSet<PoolId> = self.map.pools.keys().copied().collect();
         let of_moves = self.map.moves.values().map(|one| one.pool);
-        for pool in self.map.volumes.values().map(|volume| volume.pool).chain(of_moves) {
+        // A snapshot is in the pool of its volume.
+        for pool in self.map.volumes.writable().map(|volume| volume.pool).chain(of_moves) {
             unused.remove(&pool);
         }
         let used = self.map.pools.values().filter(|pool| !unused.contains(&pool.id));

@@ -88,7 +88,7 @@ pub async fn buckets(caller: Caller, Query(selection): Query<Selection>) -> Answ
 
 pub async fn file_systems(caller: Caller, Query(selection): Query<Selection>) -> Answer {
     let mut all = call!(caller, ListObjectStores, proto::ListObjectStoresRequest {}).stores;
-    let nodes = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, is_current: false }).nodes;
+    let nodes = call!(caller, GetMap, proto::GetMapRequest { only_nodes: true, ..Default::default() }).nodes;
     all.retain(|store| store.kind() == StoreKind::Files);
     selection.filter(&mut all, |store| &store.name);
     let (shown, client) = (selection.shown(&all), caller.node_client()?);

@@ -73,7 +73,7 @@ impl Delays {
         let mut has_changed = false;
         for lineage in lineages {
             // Clones share data, so the longest time counts.
-            let after_ms = map.volumes.of_lineage(lineage).map(|volume| volume.cold_after_ms).max();
+            let after_ms = map.volumes.writable_of(lineage).map(|volume| volume.cold_after_ms).max();
             let after_ns = after_ms.filter(|ms| *ms != 0).map(|ms| ms.saturating_mul(1_000_000));
             has_changed |= self.after_ns.remove(&lineage) != after_ns;
             self.after_ns.extend(after_ns.map(|ns| (lineage, ns)));

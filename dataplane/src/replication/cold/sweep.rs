@@ -170,7 +170,7 @@ impl Sweep {
             || lineages.is_deleted(key)
             || lineages
                 .get(key.lineage)
-                .is_some_and(|tree| tree.is_moving() || tree.merges_into(key.layer).is_some());
+                .is_some_and(|tree| tree.is_moving() || lineages.merges().has(key.lineage, key.layer));
         self.has_more |= is_leaving || verdict != Verdict::MayCool;
         let Some(after_ns) = work.delays.after_ns(key.lineage).filter(|_| !is_leaving) else {
             return Vec::new();

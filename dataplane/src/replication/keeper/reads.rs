@@ -85,7 +85,16 @@ impl Keepers {
             };
             let token =
                 self.add(context, place, Job::Read { request, parts, last_push: view.last_push(group, key) });
-            context.out.push(Action::Read { store, token, client, group, key, pages, buffer });
+            context.out.push(Action::Read {
+                store,
+                token,
+                client,
+                group,
+                key,
+                pages,
+                buffer,
+                is_part: false,
+            });
         }
     }
 

@@ -118,7 +118,16 @@ impl Keepers {
                 let last_push = context.stores.view(store).last_push(group, key);
                 let token = self.add(context, place, Job::Shift { unit, last_push });
                 self.shifting = Some(token);
-                context.out.push(Action::Read { store, token, client: None, group, key, pages, buffer });
+                context.out.push(Action::Read {
+                    store,
+                    token,
+                    client: None,
+                    group,
+                    key,
+                    pages,
+                    buffer,
+                    is_part: false,
+                });
             }
             return;
         }

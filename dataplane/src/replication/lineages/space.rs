@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use xsan_formats::ids::Layer;
 
-use super::{Generation, LayerTree};
+use super::LayerTree;
+use crate::hash::DeterministicMap;
 use crate::store::LayerUnits;
 
 /// The share of one layer in the space of its lineage.
@@ -25,42 +26,35 @@ pub struct Units {
     pub saved: i64,
 }
 
-/// One layer's copy of a unit, and the views that read it.
-struct UnitCopy<'a> {
-    layer: &'a Generation,
-    has_data: bool,
-    views: u32,
-    views_xor: u32,
-}
-
 impl LayerTree {
-    /// Adds the units of all layers of one block to `sums`.
+    /// Adds the units of all layers of one block, which are in order, to `sums`.
     pub fn count_block(&self, block: &[LayerUnits], sums: &mut BTreeMap<Layer, Units>) {
-        let mut layers: Vec<(&Generation, &LayerUnits, i64)> =
-            block.iter().filter_map(|units| Some((self.generation(units.layer)?, units, 0))).collect();
-        // In this order, each layer comes directly before all layers above it.
-        layers.sort_unstable_by_key(|(layer, ..)| layer.first);
-        let data = layers.iter().fold(0, |data, (_, units, _)| data | units.data);
-        let (mut below, mut readers): (Vec<UnitCopy<'_>>, Vec<u32>) = (Vec::new(), Vec::new());
-        let only_reader = |copy: UnitCopy<'_>| (copy.has_data && copy.views == 1).then_some(copy.views_xor);
+        let known = block.iter().filter_map(|units| Some((units, *self.generation(units.layer)?)));
+        let (block, generations): (Vec<&LayerUnits>, Vec<_>) = known.unzip();
+        let nearest = self.nearest_below(&Vec::from_iter(block.iter().map(|units| units.layer)));
+        let data = block.iter().fold(0, |data, units| data | units.data);
+        let (mut added, mut readers) = (vec![0; block.len()], Vec::new());
+        // For one unit: the layer in which each layer finds it, and the views that read each copy.
+        let (mut found, mut copies) = (vec![None; block.len()], generations.clone());
         for bit in (0..u64::BITS).map(|unit| 1 << unit).filter(|bit| data & bit != 0) {
-            for (layer, units, added) in layers.iter_mut().filter(|(_, units, _)| units.held & bit != 0) {
-                while let Some(copy) = below.pop_if(|copy| copy.layer.end <= layer.first) {
-                    readers.extend(only_reader(copy));
+            let has_data = |index: usize| block[index].data & bit != 0;
+            for (index, own) in generations.iter().enumerate() {
+                found[index] = nearest[index].and_then(|below| found[below]);
+                if block[index].held & bit == 0 {
+                    continue;
                 }
-                if let Some(hidden) = below.last_mut() {
-                    hidden.views -= layer.views;
-                    hidden.views_xor ^= layer.views_xor;
-                    *added -= i64::from(hidden.has_data);
+                if let Some(hidden) = found[index].replace(index) {
+                    copies[hidden].views -= own.views;
+                    copies[hidden].views_xor ^= own.views_xor;
+                    added[index] -= i64::from(has_data(hidden));
                 }
-                let has_data = units.data & bit != 0;
-                *added += i64::from(has_data);
-                below.push(UnitCopy { layer, has_data, views: layer.views, views_xor: layer.views_xor });
+                (added[index], copies[index]) = (added[index] + i64::from(has_data(index)), *own);
             }
-            readers.extend(below.drain(..).filter_map(only_reader));
+            let alone = (0..block.len()).filter(|index| has_data(*index) && copies[*index].views == 1);
+            readers.extend(alone.map(|index| copies[index].views_xor));
         }
-        for (layer, units, added) in layers {
-            let sum = sums.entry(layer.layer).or_default();
+        for (units, added) in block.into_iter().zip(added) {
+            let sum = sums.entry(units.layer).or_default();
             sum.added += added;
             sum.stored += i64::from(units.data.count_ones());
             sum.saved += i64::from(units.saved);
@@ -72,23 +66,29 @@ impl LayerTree {
         }
     }
 
-    /// Returns each top layer, with the number of units that it reads and the number that only its view reads.
+    /// Returns these top layers in order, each with the number of units that it reads and that only its view reads.
     ///
-    /// - `sums`: the sums of `count_block`, ordered by layer.
-    pub fn units_of_tops(&self, sums: impl Iterator<Item = (Layer, Units)>) -> Vec<(Layer, i64, i64)> {
-        let (mut sums, mut tops) = (sums.peekable(), Vec::new());
-        let mut read: Vec<i64> = Vec::with_capacity(self.layers.len());
-        for one in &self.layers {
-            while sums.next_if(|(layer, _)| *layer < one.layer).is_some() {}
-            let (_, own) = sums.next_if(|(layer, _)| *layer == one.layer).unwrap_or_default();
-            let units = own.added + one.parent.map_or(0, |parent| read[parent as usize]);
-            read.push(units);
-            tops.extend((one.tops > 0).then_some((one.layer, units, own.alone)));
-        }
-        tops
-    }
-
-    pub const fn layer_count(&self) -> usize {
-        self.layers.len()
+    /// - `sums`: the sums of `count_block`.
+    pub fn units_of_tops(
+        &self,
+        mut tops: Vec<Layer>,
+        sums: impl Fn(Layer) -> Units,
+    ) -> Vec<(Layer, i64, i64)> {
+        tops.sort_unstable();
+        tops.dedup();
+        let (mut read, mut unknown) = (DeterministicMap::<Layer, i64>::default(), Vec::new());
+        let of_top = |top| {
+            let mut chain = self.chain(top).inspect(|layer| unknown.push(*layer));
+            let below = chain.find_map(|layer| read.get(&layer).copied());
+            drop(chain);
+            unknown.truncate(unknown.len() - usize::from(below.is_some()));
+            let mut units = below.unwrap_or(0);
+            for layer in unknown.drain(..).rev() {
+                units += sums(layer).added;
+                read.insert(layer, units);
+            }
+            (top, units, sums(top).alone)
+        };
+        tops.into_iter().map(of_top).collect()
     }
 }

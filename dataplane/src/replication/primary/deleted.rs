@@ -9,7 +9,7 @@
 //! All of it is zeroed by ordinary writes of the group, without a client.
 //! `searches` keeps the positions.
 
-use xsan_formats::ids::{BlockKey, Lineage};
+use xsan_formats::ids::{BlockKey, Layer, Lineage};
 use xsan_formats::map;
 use xsan_formats::units::{PAGES_PER_BLOCK, PAGES_PER_UNIT, PageRange};
 
@@ -23,6 +23,9 @@ use crate::replication::reclaim::BLOCKS_ZEROED;
 const BLOCKS_SCANNED: usize = 256;
 /// The same for the search of one lineage, which mostly waits at its first block.
 const LINEAGE_BLOCKS_SCANNED: usize = 32;
+/// Layers that get a turn in one tick of a group, and the most of them that have blocks there.
+const LAYER_TURNS: usize = 256;
+const LAYERS_SCANNED: usize = 8;
 
 fn mode_of(context: &Context<'_>, lineage: Lineage) -> Mode {
     let tree = context.shared.lineages.get(lineage);
@@ -45,6 +48,17 @@ impl Primary {
     pub fn search_for_deleted(&mut self, context: &mut Context<'_>) {
         self.searches.restart(self.replica.last.seq);
         context.shared.ticking.insert(self.id);
+    }
+
+    /// Starts the search of layers that merge, or have lost a reader.
+    pub fn search_layers(&mut self, context: &mut Context<'_>, layers: &[(Lineage, Layer)]) {
+        self.searches.start_layers(layers, self.replica.last.seq);
+        context.shared.ticking.insert(self.id);
+    }
+
+    /// The layers whose search has not ended.
+    pub fn searched_layers(&self) -> impl Iterator<Item = (Lineage, Layer)> {
+        self.searches.layers.layers()
     }
 
     /// Zeroes the next few blocks of deleted data.
@@ -71,6 +85,47 @@ impl Primary {
         lineages.sort_by_key(|lineage| !mode_of(context, *lineage).is_turning);
         for lineage in lineages {
             self.search_lineage(context, lineage, &mut left);
+        }
+        self.continue_layers(context, &mut left);
+    }
+
+    fn continue_layers(&mut self, context: &mut Context<'_>, left: &mut usize) {
+        let (mut ended, mut scanned, now_ns) = (Vec::new(), 0, context.now_ns);
+        for own @ (lineage, layer) in self.searches.layers.next(LAYER_TURNS) {
+            if scanned == LAYERS_SCANNED {
+                break;
+            }
+            self.searches.layers.on_turn(own);
+            let lineages = &context.shared.lineages;
+            // The units of this layer would only wait for those of a merging layer below.
+            let is_behind = |below| {
+                lineages.merges().has(lineage, below)
+                    && self.searches.layers.is_running((lineage, below), now_ns)
+                    && !ended.contains(&(lineage, below))
+            };
+            if mode_of(context, lineage).is_moving {
+                // The search of the move frees deleted layers. After it, merges begin again.
+                ended.push(own);
+            } else if self.searches.layers.is_running(own, now_ns)
+                && !lineages.map().layers.parent(lineage, layer).is_some_and(is_behind)
+            {
+                let after = self.searches.layers.resume(own).map(|key| key.index);
+                let view = context.stores.view(self.replica.store);
+                let found = view.blocks_of_layer(self.id, own, after, LINEAGE_BLOCKS_SCANNED);
+                scanned += usize::from(!found.is_empty());
+                let is_complete = found.len() < LINEAGE_BLOCKS_SCANNED;
+                let passes = |key: BlockKey| {
+                    self.free_unread(context, key, left).then(|| self.searches.layers.pass(key)).is_some()
+                };
+                if found.into_iter().all(passes) && is_complete && !self.searches.layers.repeat(own) {
+                    ended.push(own);
+                }
+            }
+        }
+        let has_merged =
+            ended.iter().any(|(lineage, layer)| context.shared.lineages.merges().has(*lineage, *layer));
+        if !has_merged || self.end_search(context) {
+            ended.into_iter().for_each(|layer| self.searches.layers.finish(layer));
         }
     }
 
@@ -116,11 +171,13 @@ impl Primary {
     fn end_search(&mut self, context: &mut Context<'_>) -> bool {
         // A truncation has skipped the data that clients have trimmed. A power loss must not bring that back.
         // A merge has skipped the units that newer ones hide. A power loss must not take those back.
-        let is_flushed = self.replica.last.seq.0 == 0 || self.flushes.is_flushed(self.replica.last.seq);
-        if let Some(lineage) = context.shared.lineages.shrinking_lineage().filter(|_| !is_flushed)
-            && !self.write_barrier(context, lineage)
-        {
-            return false;
+        let is_flushed =
+            self.replica.last.seq == self.searches.barrier || self.flushes.is_flushed(self.replica.last.seq);
+        if let Some(lineage) = context.shared.lineages.shrinking_lineage().filter(|_| !is_flushed) {
+            if !self.write_barrier(context, lineage) {
+                return false;
+            }
+            self.searches.barrier = self.replica.last.seq;
         }
         self.searches.on_ended(self.replica.last.seq);
         true
@@ -162,7 +219,8 @@ impl Primary {
         if !self.erase_block(context, &tree, key, left) {
             return false;
         }
-        let (is_top, into) = (tree.is_top(key.layer), tree.merges_into(key.layer));
+        let (is_top, into) =
+            (tree.is_top(key.layer), context.shared.lineages.merges().target(key.lineage, key.layer));
         if is_top && into.is_none() {
             return true;
         }
@@ -179,13 +237,17 @@ impl Primary {
             let mut merges =
                 if shadowed == 0 { Vec::new() } else { self.merges_above(context, &tree, key, shadowed) };
             if let Some(into) = into.filter(|_| merges.is_empty()) {
-                merges = self.merges_of(context, key, into);
+                let must_wait;
+                (merges, must_wait) = self.merges_of(context, key, into);
+                if must_wait {
+                    self.searches.layers.postpone(key, context.now_ns);
+                }
             }
             // The blocks behind this one must not wait for it. They may free the room that it needs.
             match self.merge_units(context, merges, left) {
                 Progress::Runs => return false,
                 Progress::Stuck if into.is_none() => self.searches.retry(key, context.now_ns),
-                Progress::Stuck | Progress::Delayed => self.searches.postpone(key.lineage, context.now_ns),
+                Progress::Stuck | Progress::Delayed => self.searches.layers.postpone(key, context.now_ns),
                 Progress::Done => {}
             }
             return true;

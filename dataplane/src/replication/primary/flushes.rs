@@ -79,7 +79,11 @@ impl Primary {
         let everywhere = self.quorum.as_ref().map_or(Seq(0), Quorum::durable_everywhere);
         self.flushes.begin_round(
             number,
-            self.replica.acked.min(everywhere),
+            if Mutation::FlushOfPrimaryOnly.is_on() {
+                self.replica.acked
+            } else {
+                self.replica.acked.min(everywhere)
+            },
             awaiting.clone(),
             context.now_ns,
         );

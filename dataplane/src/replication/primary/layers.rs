@@ -506,7 +506,9 @@ impl Primary {
     pub(super) fn unread_units(&self, context: &Context<'_>, tree: &LayerTree, key: BlockKey) -> (u64, u64) {
         let view = context.stores.view(self.replica.store);
         let (mut held, mut hiding) = (Vec::new(), Vec::new());
-        for layer in std::iter::once(Layer(0)).chain(view.layers(self.id, key.lineage, key.index)) {
+        let mut above = view.layers(self.id, key.lineage, key.index);
+        context.shared.lineages.keep_above(key, &mut above);
+        for layer in std::iter::once(key.layer).chain(above) {
             let versions = view.unit_versions(self.id, BlockKey { layer, ..key });
             let mask = |has: fn(Version) -> bool| {
                 (0..UNITS_PER_BLOCK).fold(0, |all, unit| all | u64::from(has(versions[unit])) << unit)
@@ -516,7 +518,7 @@ impl Primary {
             held.push((layer, all));
             hiding.push((layer, if hides_all { all } else { all & !partial }));
         }
-        let unread = tree.unread_units(key.layer, &hiding);
-        (unread, if held == hiding { 0 } else { tree.unread_units(key.layer, &held) & !unread })
+        let unread = tree.unread_units(&hiding);
+        (unread, if held == hiding { 0 } else { tree.unread_units(&held) & !unread })
     }
 }

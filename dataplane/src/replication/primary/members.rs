@@ -118,11 +118,11 @@ impl Primary {
     pub(super) fn admit_at_members(&mut self, context: &mut Context<'_>) -> Result<(), Code> {
         let mut admitted = Ok(());
         for member in &mut self.members {
-            let Some(&full_ns) = context.shared.full_stores.get(&(member.node, member.store)) else {
+            let Some(&(full_ns, code)) = context.shared.full_stores.get(&(member.node, member.store)) else {
                 continue;
             };
             if !is_due(Some(full_ns), ASK_AGAIN_NS, context.now_ns) {
-                return Err(Code::StorageFull);
+                return Err(code);
             }
             admitted = Err(Code::Busy);
             if is_due(member.asked_ns, ASK_AGAIN_NS, context.now_ns) {
@@ -159,9 +159,12 @@ impl Primary {
 
     /// Whether copies of the lineage wait until some member has packed earlier ones. Valid after `least_room`.
     pub(super) fn waits_for_packing(&self, context: &Context<'_>, lineage: Lineage) -> bool {
-        let view = context.stores.view(self.replica.store);
-        view.packs(lineage)
-            && (view.is_packing_behind() || self.members.iter().any(|member| member.is_packing))
+        context.stores.view(self.replica.store).packs(lineage) && self.is_packing_behind(context)
+    }
+
+    pub(super) fn is_packing_behind(&self, context: &Context<'_>) -> bool {
+        context.stores.view(self.replica.store).is_packing_behind()
+            || self.members.iter().any(|member| member.is_packing)
     }
 
     /// A member or learner has entries up to `durable` in its journal, or refused one.

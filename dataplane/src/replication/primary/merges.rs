@@ -1,7 +1,8 @@
 //! Merging: the units of a layer move into the layer below, so that the map can drop the empty layer.
 //!
 //! Without this, each snapshot would leave a layer for ever, although it was deleted long ago.
-//! `ClusterMap::merges` chooses the layers: only what reads the upper layer reads the lower one.
+//! `map::Merges` chooses the layers: only what reads the upper layer reads the lower one.
+//! All layers of a run of deleted snapshots move their units directly to the layer below the run.
 //! The search of `deleted` moves the units, one block at a time.
 //! The control plane drops the layer once all groups are searched.
 //!
@@ -10,6 +11,7 @@
 //! Invariants
 //! - A unit is in the lower layer before it leaves the upper one, and both have the same content.
 //!   A whiteout that hides nothing leaves both.
+//! - A unit passes no layer that has it too: the older copy would hide it. So a run is emptied from its lowest layer upwards.
 //! - A unit that a client has changed since it was read does not move. The search tries again.
 
 use xsan_formats::error::Code;
@@ -21,7 +23,7 @@ use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 use super::Primary;
 use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::pace::Work;
-use crate::store::ReadPages;
+use crate::store::{ReadPages, is_sparse};
 
 /// A unit that is to be moved. `key` is its block in the upper layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,16 +71,23 @@ pub(super) enum Progress {
 }
 
 impl Primary {
-    /// The work that moves all units of a block to the layer `into`.
-    pub(super) fn merges_of(&self, context: &Context<'_>, key: BlockKey, into: Layer) -> Vec<Merge> {
+    /// The work that moves the units of a block to the layer `into`, and whether others wait for a layer in between.
+    pub(super) fn merges_of(&self, context: &Context<'_>, key: BlockKey, into: Layer) -> (Vec<Merge>, bool) {
         let versions = context.stores.view(self.replica.store).unit_versions(self.id, key);
         let held = (0..UNITS_PER_BLOCK as u8).filter(|unit| versions[usize::from(*unit)] != Version::ZERO);
+        let (free, waiting): (Vec<u8>, Vec<u8>) =
+            held.partition(|unit| self.can_reach(context, (key, *unit), into));
         let merge = |unit: u8| {
             let must_complete = versions[usize::from(unit)].is_partial()
                 && !self.takes_pages(context, BlockKey { layer: into, ..key }, unit);
             Merge { key, unit, into: if must_complete { key.layer } else { into }, is_needed: true }
         };
-        held.map(merge).collect()
+        (free.into_iter().map(merge).collect(), !waiting.is_empty())
+    }
+
+    /// Whether no layer between that of `key` and `into` has the unit.
+    fn can_reach(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), into: Layer) -> bool {
+        self.holder_below(context, key, unit) <= Some(into) || Mutation::RunMergedUnordered.is_on()
     }
 
     /// Starts the merges of one block. The caller has checked that no entry of the block is unacknowledged.
@@ -188,15 +197,42 @@ impl Primary {
             if least == Room::Scarce && !context.may_borrow_now() {
                 return Err(Code::Busy);
             }
+        } else if !is_empty && self.interleaves_again(context, merge) {
+            let least =
+                self.least_room(context).filter(|_| !self.is_packing_behind(context)).ok_or(Code::Busy)?;
+            match least {
+                _ if !self.may_borrow(context, merge) => {}
+                Room::None => {
+                    context.note_waiting_merge(key.lineage);
+                    return Err(Code::StorageFull);
+                }
+                Room::Scarce if !context.may_borrow_now() => return Err(Code::Busy),
+                _ => {}
+            }
         }
         self.admit_entries(context, merge)
+    }
+
+    /// Whether the merge moves a few pages to a plain unit, which the stores then interleave.
+    fn interleaves_again(&self, context: &Context<'_>, Merge { key, unit, into, .. }: Merge) -> bool {
+        let to = BlockKey { layer: into, ..key };
+        let below = self.replica.unit_version(context, to, unit);
+        into != key.layer
+            && (below.is_partial()
+                || below == Version::ZERO && is_sparse(self.replica.unit_version(context, key, unit)))
+            && context.stores.view(self.replica.store).interleaves(to)
     }
 
     /// Whether the merge may use the reserve of a store that is full for clients.
     ///
     /// In a lineage with packed units, only a completion frees the unit below. It stays as large, or is packed again.
-    fn may_borrow(&self, context: &Context<'_>, Merge { key, into, is_needed, .. }: Merge) -> bool {
+    /// Two partial units become one, which is interleaved again.
+    fn may_borrow(&self, context: &Context<'_>, merge @ Merge { key, unit, into, is_needed }: Merge) -> bool {
         let view = context.stores.view(self.replica.store);
+        if self.interleaves_again(context, merge) {
+            return self.replica.unit_version(context, BlockKey { layer: into, ..key }, unit)
+                != Version::ZERO;
+        }
         let stays_small =
             view.packs(key.lineage) || view.may_be_packed(key.lineage) && !view.is_packed(self.id, key);
         is_needed && into == key.layer && stays_small && context.shared.fill_limit().is_some()
@@ -262,7 +298,8 @@ impl Primary {
         let Some(tree) = context.shared.lineages.get(key.lineage).filter(|tree| !tree.is_moving()) else {
             return false;
         };
-        let is_of_map = tree.merges_into(key.layer) == Some(into);
+        let is_of_map = context.shared.lineages.merges().target(key.lineage, key.layer) == Some(into)
+            && self.can_reach(context, (key, unit), into);
         if !version.is_partial() {
             return is_of_map;
         }
@@ -282,10 +319,8 @@ impl Primary {
 
     /// Whether the layer `into` needs the unit, because the unit has data or may hide data of an older layer.
     fn is_needed_below(&self, context: &Context<'_>, (key, unit): (BlockKey, u8), into: Layer) -> bool {
-        let has =
-            |layer| self.replica.unit_version(context, BlockKey { layer, ..key }, unit) != Version::ZERO;
         !self.is_whiteout(context, key, unit)
-            || self.layers_of(context, key).into_iter().any(|layer| layer < into && has(layer))
+            || self.holder_below(context, BlockKey { layer: into, ..key }, unit).is_some()
                 && !Mutation::WhiteoutDropped.is_on()
     }
 

@@ -47,6 +47,7 @@ mod flushes;
 mod gathers;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
+mod layer_searches;
 mod layers;
 mod learners;
 mod listing;
@@ -252,7 +253,9 @@ impl Primary {
             if let Some(member) = self.members.iter_mut().find(|member| member.node == from) {
                 member.is_stable = header.flags & flags::STABLE != 0;
                 if is_full {
-                    context.shared.full_stores.insert((from, member.store), context.now_ns);
+                    let code =
+                        if header.flags & flags::PASSING == 0 { Code::StorageFull } else { Code::Busy };
+                    context.shared.full_stores.insert((from, member.store), (context.now_ns, code));
                 } else if header.status.is_none() {
                     context.shared.full_stores.remove(&(from, member.store));
                 }

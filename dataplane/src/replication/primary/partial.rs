@@ -2,12 +2,13 @@
 //!
 //! The version of a unit lists its absent pages (`Version::absent`). So stores, resync and scrubs need no other state.
 //! A plain partial unit has the capacity of a complete one. It saves writes, and needs no space to be completed.
+//! Stores interleave those of closed layers, which then need a plain unit for each change (`store::interleave`).
 //!
 //! A unit stops being partial in one of these ways
 //! - Clients write all its pages.
 //! - It has most of its pages, or is old enough to cool. It is then *completed*: written whole, with the pages below.
 //! - Only partial units still read a unit below. With one of them, its pages move down, and it is freed.
-//!   Several are completed, and the unit below is freed.
+//!   Several are completed unless they are interleaved, and the unit below is freed.
 //! - It moves to another pool, where it arrives complete.
 //!
 //! `merges` reads and writes the units.
@@ -27,7 +28,7 @@ use super::Primary;
 use super::merges::{Merge, Start};
 use crate::replication::context::Context;
 use crate::replication::lineages::LayerTree;
-use crate::store::{Entry, PageData, ReadPages, unit_bits};
+use crate::store::{Entry, PageData, ReadPages, is_sparse, unit_bits};
 
 /// A unit is completed when it lacks at most this many pages. A large read of it then needs one read of the device.
 const ABSENT_PAGES_MAX: u32 = 3;
@@ -96,8 +97,10 @@ impl Primary {
         key: BlockKey,
         units: u64,
     ) -> Vec<Merge> {
-        let mut merges = Vec::new();
-        for layer in self.layers_of(context, key).into_iter().filter(|layer| *layer > key.layer) {
+        let (mut merges, view) = (Vec::new(), context.stores.view(self.replica.store));
+        let mut layers = self.layers_of(context, key);
+        context.shared.lineages.keep_above(key, &mut layers);
+        for layer in layers {
             let above = BlockKey { layer, ..key };
             let versions = self.replica.unit_versions_after(context, above, self.replica.last.seq);
             let is_wanted = |unit: &u8| units >> unit & 1 == 1 && versions[usize::from(*unit)].is_partial();
@@ -105,6 +108,10 @@ impl Primary {
                 if self.holder_below(context, above, unit) == Some(key.layer) {
                     let moves_down =
                         tree.has_same_views(layer, key.layer) && self.takes_pages(context, key, unit);
+                    // Each completion of an interleaved unit would take the room of the one unit that all of them free.
+                    if !moves_down && is_sparse(versions[usize::from(unit)]) && view.interleaves(above) {
+                        continue;
+                    }
                     merges.push(Merge {
                         key: above,
                         unit,
@@ -155,7 +162,9 @@ impl Primary {
                 let entry =
                     self.next_entry(context, to, pages, has_data.then(|| data.slice(first, run.len())));
                 let started = u64::from(std::mem::take(&mut starts)) << unit;
-                self.submit_write(context, None, starting_partial(entry, started), false);
+                let entry = starting_partial(entry, started);
+                let is_packed = has_data && context.stores.view(self.replica.store).interleaves(to);
+                self.submit_write(context, None, if is_packed { entry.into_copy() } else { entry }, false);
             }
             first += run.len();
         }

@@ -1,18 +1,20 @@
 //! Searches: how far the primary has come in its walks over the blocks of its group.
 //!
 //! One search passes all blocks. A lineage that moves, or whose blocks have to wait, gets a search of its own.
-//! So it delays no other lineage.
+//! So it delays no other lineage. `layer_searches` has those for deleted snapshots.
 //!
 //! `deleted` does the work at each block. This file knows no store and writes no entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_formats::ids::{BlockIndex, BlockKey, Lineage, Seq};
+use xsan_formats::ids::{BlockIndex, BlockKey, Layer, Lineage, Seq};
 use xsan_formats::map::MOVED;
+
+use super::layer_searches::LayerSearches;
 
 /// Blocks with unread units that are noted one by one. With more, the search looks at all blocks.
 const UNREAD_MAX: usize = 1024;
-/// Wait before the next search for blocks that could not be merged or moved.
+/// Wait before the next search for blocks that could not be moved or erased.
 const SEARCH_AGAIN_NS: u64 = 1_000_000_000;
 /// Wait before the next attempt to free units that only cost space.
 const RETRY_STUCK_NS: u64 = 3_000_000_000;
@@ -53,7 +55,10 @@ pub(super) struct Searches {
     from: Seq,
     /// The newest entry when the last search ended.
     ended_at: Seq,
+    /// The last entry that was written only to flush the earlier ones.
+    pub barrier: Seq,
     lineages: BTreeMap<Lineage, LineageSearch>,
+    pub layers: LayerSearches,
     /// Blocks that may have units that no volume or snapshot reads any more.
     unread: BTreeSet<BlockKey>,
     /// Such blocks whose units cannot be freed now. Nothing waits for them, and they are noted again at `retry_ns`.
@@ -75,6 +80,7 @@ impl Searches {
     pub fn is_idle(&self) -> bool {
         self.all == Search::Done
             && self.lineages.is_empty()
+            && self.layers.is_empty()
             && self.unread.is_empty()
             && self.stuck.is_empty()
     }
@@ -90,6 +96,12 @@ impl Searches {
         self.all = Search::After(None);
         self.from = last;
         self.erased.clear();
+    }
+
+    /// Starts the search of these layers. It waits until the entry `last` is applied.
+    pub fn start_layers(&mut self, layers: &[(Lineage, Layer)], last: Seq) {
+        layers.iter().for_each(|layer| self.layers.note(*layer));
+        self.from = last;
     }
 
     pub fn may_continue(&self, applied: Seq) -> bool {
@@ -149,7 +161,7 @@ impl Searches {
         self.lineages.entry(key.lineage).or_default().after = Some(key);
     }
 
-    /// A block cannot be merged, moved or erased now. The search goes on, because it may free the space for that.
+    /// A block cannot be moved or erased now. The search goes on, because it may free the space for that.
     pub fn postpone(&mut self, lineage: Lineage, now_ns: u64) {
         let search = self.lineages.entry(lineage).or_default();
         (search.has_postponed, search.again_ns) = (true, now_ns + SEARCH_AGAIN_NS);

@@ -254,7 +254,9 @@ impl Script {
             }
             "scrubbed" => self.show_scrub(),
             "searched" => {
-                let is_done = self.replication.searched().is_some_and(|(_, left)| left.is_empty());
+                let searched = self.replication.searched();
+                let is_done =
+                    searched.version.0 != 0 && searched.lineages.is_empty() && searched.layers.is_empty();
                 self.add_line(if is_done { "the map may drop its merged layers" } else { "not yet" });
             }
             "refuse" => {

@@ -82,7 +82,7 @@ impl Bench {
 
     /// Returns the rows and the number of groups.
     fn ask(&mut self) -> (Vec<Row>, u32) {
-        self.usage.on_request(5, self.led.iter().copied(), self.now_ns);
+        self.usage.on_request((5, UsageRequest::default()), self.led.iter().copied(), self.now_ns);
         self.slices = 0;
         let mut rows = Vec::new();
         loop {
@@ -230,7 +230,7 @@ fn stored_bytes_follow_writes_and_trims_while_counting_pauses() {
             .take_growth()
             .for_each(|(group, key, units)| bench.usage.on_growth(group, key, units));
         bench.usage.paid_ns = if round % 20 == 19 { 0 } else { bench.now_ns + 2 * BURST_NS };
-        bench.usage.on_request(round, GROUPS.into_iter(), bench.now_ns);
+        bench.usage.on_request((round, UsageRequest::default()), GROUPS.into_iter(), bench.now_ns);
         let part = std::iter::repeat_with(|| bench.slice()).flatten().next().expect("it never ends");
         assert_eq!(part.stored.iter().map(|one| one.bytes).sum::<u64>(), (units.len() * UNIT_SIZE) as u64);
     }

@@ -164,11 +164,12 @@ fn the_usage_of_all_shards_is_added_up() {
     let link = LinkSender::default();
     link.open();
     let mut control = Control::new(link.clone(), 2, "c".into(), Arc::default(), Arc::default());
-    let request = LinkMessage { request_id: 9, body: Some(Body::UsageRequest(proto::UsageRequest {})) };
+    let request =
+        LinkMessage { request_id: 9, body: Some(Body::UsageRequest(proto::UsageRequest::default())) };
     let Outcome::Messages(asked) = control.on_link(LinkEvent::Message(Box::new(request))) else {
         panic!("no shard was asked")
     };
-    let [(_, Message::CountUsage(number)), _] = asked[..] else {
+    let [(_, Message::CountUsage(number, _)), _] = asked[..] else {
         panic!("not every shard was asked: {asked:?}")
     };
     for groups in [None, Some(3), Some(4)] {

@@ -5,6 +5,7 @@ use xsan_formats::disk::changes::{change_bytes, chunk_bytes};
 use super::{CYCLE_BLOCKS_MAX, Store};
 use crate::store::change_log::SMALL_UNITS_MAX;
 use crate::store::index::{Block, IN_LOG, NO_SLOT};
+use crate::store::room::Reserve;
 
 /// Most blocks in one cycle, when most of them need only an entry in the change log.
 pub(super) const CYCLE_BLOCKS_LOGGED_MAX: usize = 4096;
@@ -29,19 +30,40 @@ impl Store {
         (u64::from(self.units.free()) + small_units).div_ceil(u64::from(SMALL_UNITS_MAX) + 1) as u32
     }
 
+    /// The bytes of the change log that further small blocks may take.
+    pub(in crate::store) fn small_bytes_left(&self) -> u64 {
+        let bytes_max = self.change_log.as_ref().map_or(0, |log| log.small_bytes_max(self.slots.count()));
+        bytes_max.saturating_sub(self.index.small_bytes())
+    }
+
     /// New blocks that surely find a place, whatever their size.
     pub(in crate::store) fn free_blocks(&self) -> u32 {
-        let Some(log) = &self.change_log else { return self.slots.free() };
-        let bytes_max = log.small_bytes_max(self.slots.count());
-        if bytes_max == 0 {
+        if self.change_log.as_ref().is_none_or(|log| log.small_bytes_max(self.slots.count()) == 0) {
             return self.slots.free();
         }
-        let left = bytes_max.saturating_sub(self.index.small_bytes());
-        let in_log = (left / change_bytes(SMALL_UNITS_MAX) as u64) as u32;
-        let spare = self.slots.free().checked_sub(self.slots_for_large_blocks());
-        // Cold and packed blocks take a slot with few units or none. So the slots can end before the units.
-        let lacks_slots = spare.is_none() && (self.policies.has_codes || self.index.saved_units() > 0);
-        if lacks_slots { in_log.min(self.slots.free()) } else { in_log + spare.unwrap_or(0) }
+        let in_log = (self.small_bytes_left() / change_bytes(SMALL_UNITS_MAX) as u64) as u32;
+        match self.slots.free().checked_sub(self.slots_for_large_blocks()) {
+            Some(spare) => in_log + spare,
+            // Cold, packed and trimmed blocks take a slot with few units or none. So the slots can end before the units.
+            None => in_log.min(self.slots.free()),
+        }
+    }
+
+    /// The space that the small blocks stand for. It reaches the capacity when clients get no further block.
+    pub(in crate::store) fn bytes_of_small_blocks(&self) -> u64 {
+        let used = self.index.small_bytes();
+        if used == 0 {
+            return 0;
+        }
+        let (large, spare) = (
+            change_bytes(SMALL_UNITS_MAX) as u64,
+            self.slots.free().saturating_sub(self.slots_for_large_blocks()),
+        );
+        let in_log = self.small_bytes_left() / large;
+        let blocks =
+            (in_log + u64::from(spare)).saturating_sub(Reserve::ENTRIES.slots(self.slots.count()).into());
+        let left = blocks.min(in_log) * large + blocks.saturating_sub(in_log) * change_bytes(1) as u64;
+        (u128::from(self.open_bytes()) * u128::from(used) / u128::from(used + left)) as u64
     }
 
     /// Chooses the place for a block's state.

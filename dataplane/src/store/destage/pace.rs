@@ -85,7 +85,11 @@ impl Store {
             let start = self.options.cycle_pages;
             pages >= start || pages >= start / 4 && self.payloads.are_half_full()
         };
-        let is_awaited = is_half_taken || self.destage.drain || idle || self.has_many_replaced_units();
+        let is_awaited = is_half_taken
+            || self.destage.drain
+            || idle
+            || self.has_many_replaced_units()
+            || self.destage_makes_room();
         self.destage.pace.is_early = keeps_up && !is_awaited;
         keeps_up || is_awaited || self.index.placed_units >= PLACED_UNITS_MAX
     }

@@ -2,6 +2,7 @@
 //!
 //! Damaged pages are handled like those in the journal: see `destage`.
 
+use xsan_formats::mutation::Mutation;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange, UNIT_SIZE};
 
 use super::Store;
@@ -9,7 +10,7 @@ use crate::disk::buffers::BufferMut;
 use crate::io::{DeviceRole, DiskError, DiskOk};
 use crate::store::codec;
 use crate::store::engine::{mismatches, read_buffer};
-use crate::store::index::PackedUnit;
+use crate::store::index::{PackedUnit, bits};
 use crate::store::operations::DeviceOperation;
 
 /// Most device operations for unpacking in flight.
@@ -24,15 +25,35 @@ pub struct Unpack {
     pub(super) pages: u16,
 }
 
+impl Unpack {
+    /// The work for some pages of a unit. Interleaved pages are read one by one: a bad sector of a neighbour must not matter.
+    pub(super) fn of(block: usize, extent: PackedUnit, pages: u16) -> Vec<Self> {
+        match extent.packing.is_interleaved() {
+            true => bits(pages.into()).map(|page| Self { block, extent, pages: 1 << page }).collect(),
+            false => vec![Self { block, extent, pages }],
+        }
+    }
+
+    /// The first page to read, among the pages of all capacity units, and their number.
+    fn source(&self) -> (u64, usize) {
+        let (packing, page) = (self.extent.packing, self.pages.trailing_zeros() as usize);
+        if !packing.is_interleaved() {
+            return (self.extent.page(), packing.pages.into());
+        }
+        let place = if Mutation::InterleavedUnrotated.is_on() { page } else { packing.place_of(page) };
+        (self.extent.page() + place as u64, 1)
+    }
+}
+
 impl Store {
     pub(super) fn step_unpack(&mut self) {
         while self.destage.unpacking < OPERATIONS_MAX
             && let Some(next) = self.destage.unpacks.front()
-            && let Some(buffer) = self.pool.alloc(usize::from(next.extent.packing.pages) * PAGE_SIZE)
+            && let Some(buffer) = self.pool.alloc(next.source().1 * PAGE_SIZE)
             && let Some(unit) = self.pool.alloc(UNIT_SIZE)
         {
             let unpack = self.destage.unpacks.pop_front().expect("it was found above");
-            let offset = self.layout.units.offset + unpack.extent.page() * PAGE_SIZE as u64;
+            let offset = self.layout.units.offset + unpack.source().0 * PAGE_SIZE as u64;
             let purpose = DeviceOperation::UnpackRead(Box::new((unpack, unit)));
             self.destage.unpacking += 1;
             self.operations.read(purpose, DeviceRole::Capacity, offset, buffer);
@@ -51,6 +72,10 @@ impl Store {
         let Unpack { block, extent, pages } = unpack;
         // The checksums show which pages are damaged.
         match result {
+            Ok(done) if extent.packing.is_interleaved() => {
+                unit[pages.trailing_zeros() as usize * PAGE_SIZE..][..PAGE_SIZE]
+                    .copy_from_slice(&read_buffer(done));
+            }
             Ok(done) => {
                 _ = codec::unpack(extent.packing.codec, &read_buffer(done), &mut unit, 0..PAGES_PER_UNIT)
             }

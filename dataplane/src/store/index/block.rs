@@ -90,7 +90,7 @@ impl Unit {
     }
 
     /// Whether a page of the unit holds data. A unit with a version but without data is a whiteout.
-    pub(super) fn has_data(&self) -> bool {
+    pub fn has_data(&self) -> bool {
         self.present | self.journalled | self.packed != 0
     }
 

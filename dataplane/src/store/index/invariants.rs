@@ -125,6 +125,8 @@ impl Index {
             let usage = found.entry(block.group).or_default();
             usage.units += (plain + block.packed_space().len()) as u32;
             usage.blocks += u32::from(block.slot != IN_LOG);
+            usage.small_bytes +=
+                u32::from(block.slot == IN_LOG) * change_bytes(block.small_units.into()) as u32;
         }
         found.retain(|_, usage| *usage != GroupUsage::default());
         assert_eq!(found, self.usage, "the index counts the space of each group");

@@ -25,11 +25,11 @@ pub struct PackedUnit {
 impl PackedUnit {
     /// Its first page, among the pages of all capacity units.
     pub fn page(&self) -> u64 {
-        u64::from(self.capacity) * PAGES_PER_UNIT as u64 + u64::from(self.packing.first)
+        u64::from(self.capacity) * PAGES_PER_UNIT as u64 + self.packing.span().start as u64
     }
 
     fn capacities(&self) -> std::ops::RangeInclusive<u32> {
-        let spans = usize::from(self.packing.first + self.packing.pages) > PAGES_PER_UNIT;
+        let spans = self.packing.span().end > PAGES_PER_UNIT;
         self.capacity..=self.capacity + u32::from(spans)
     }
 }
@@ -216,7 +216,12 @@ impl Index {
         let mut replaced = Vec::new();
         for extent in extents {
             let unit = block.unit_or_new(extent.unit);
-            (unit.packed, unit.present, unit.tried) = (unit.packed | unit.present, 0, Compression::None);
+            let pages = if extent.packing.is_interleaved() {
+                unit.interleaved_pages()
+            } else {
+                unit.packed | unit.present
+            };
+            (unit.packed, unit.present, unit.tried) = (pages, 0, Compression::None);
             replaced.extend(
                 Some(std::mem::replace(&mut unit.capacity, NO_CAPACITY)).filter(|old| *old != NO_CAPACITY),
             );

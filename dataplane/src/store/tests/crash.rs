@@ -7,6 +7,7 @@
 //! - The fifth packs units, overwrites and trims them, and packs them again.
 //! - In the sixth, destage copies single pages of large blocks between the writes, and records only their units.
 //! - In the seventh, partial units begin, grow, are packed, completed and merged.
+//! - In the eighth, partial units are interleaved, and writes and trims take them apart again.
 //!
 //! Some of them also run with little memory for checksums, and open the store from its summary.
 //!
@@ -224,6 +225,32 @@ fn partial_units() -> Vec<Step> {
     steps.push(Step::Use(Features { compression: Compression::Lz4, ..features }));
     steps.extend([Step::PackAndWrite(1, PageRange::new(35, 1), 8000), Step::Acknowledge, Step::Idle]);
     steps.extend(ended.into_iter().flat_map(destaged));
+    steps
+}
+
+/// New data follows each interleaving at once, as in `packing`.
+fn interleaving() -> Vec<Step> {
+    let features =
+        Features { has_partial_units: true, has_snapshots: true, discards: true, ..Features::default() };
+    let mut steps = vec![Step::UseChangeLog, Step::Use(Features { has_snapshots: false, ..features })];
+    let sparse = [(3, 1), (19, 2), (35, 9), (60, 4), (67, 12), (83, 1)];
+    steps.extend(
+        sparse.map(|(first, count)| Step::Write(1, PageRange::new(first, count), 100 * u64::from(first))),
+    );
+    steps.extend([
+        Step::Acknowledge,
+        Step::Idle,
+        Step::Use(features),
+        Step::PackAndWrite(0, PageRange::new(0, 96), 10_000),
+    ]);
+    // A merge brings pages and zeroes, and then removes units.
+    steps.extend(
+        [(21, 1, 11_000), (36, 2, 0), (90, 2, 12_000), (5, 1, 13_000)]
+            .map(|(first, count, content)| Step::Write(1, PageRange::new(first, count), content)),
+    );
+    steps.extend([Step::Acknowledge, Step::PackAndWrite(2, PageRange::new(0, 96), 14_000)]);
+    steps.extend([Step::Write(1, PageRange::new(0, 48), 0), Step::Acknowledge, Step::Idle, Step::Idle]);
+    steps.extend([Step::Write(1, PageRange::new(48, 48), 0), Step::Acknowledge, Step::Idle]);
     steps
 }
 
@@ -568,6 +595,12 @@ fn a_crash_while_partial_units_begin_and_end() {
 }
 
 #[test]
+fn a_crash_while_partial_units_are_interleaved() {
+    crash_everywhere(&interleaving(), true, false);
+    crash_everywhere(&paged(0, interleaving()), false, true);
+}
+
+#[test]
 fn power_loss_while_checksums_are_loaded_and_evicted() {
     crash_everywhere(&paged(0, every_kind()), true, false);
     crash_everywhere(&paged(2048, steady_writes()), true, false);
@@ -639,6 +672,7 @@ fn injected_bugs_are_found() {
         crash_everywhere(&paged(2048, steady_writes()), true, false);
         crash_everywhere(&paged(0, every_kind()), true, false);
         crash_everywhere(&partial_units(), true, false);
+        crash_everywhere(&interleaving(), true, false);
         crash_everywhere(&steady_writes(), true, false);
         crash_everywhere(&relogged_entries(), false, false);
         crash_everywhere(&relogged_entries(), true, false);

@@ -261,7 +261,12 @@ fn read_state(rig: &mut Rig, group: GroupId) -> State {
         for (unit, version) in (0u8..).zip(versions) {
             state.set_version(key(index), unit, version);
             if index > 0 && version != Version::ZERO {
-                let layers = rig.store.layers_with(group, key(0), PageRange::of_unit(unit));
+                let layers = rig.store.layers_with(
+                    group,
+                    key(0),
+                    PageRange::of_unit(unit),
+                    &mut (0..KEYS).rev().map(|index| key(index).layer),
+                );
                 assert!(layers.contains(&key(index).layer), "reads would skip unit {unit} of {}", key(index));
             }
         }

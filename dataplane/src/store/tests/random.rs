@@ -443,6 +443,21 @@ fn random_operations_with_early_destage_match_the_model() {
 }
 
 #[test]
+fn random_operations_with_interleaved_units_match_the_model() {
+    let one = |totals, seed: u64| {
+        let features = Features { has_partial_units: true, has_snapshots: true, ..Features::default() };
+        run(
+            totals,
+            seed,
+            seed.is_multiple_of(3),
+            Features { destages_early: seed % 2 == 1, discards: seed % 4 < 2, ..features },
+        )
+    };
+    let totals = named_seeds().unwrap_or(401..407).fold(Totals::default(), one);
+    assert!(totals.packed_units > 0 || named_seeds().is_some());
+}
+
+#[test]
 fn random_operations_with_packing_and_copies_match_the_model() {
     let one = |totals, seed: u64| {
         let features = Features {
@@ -452,6 +467,7 @@ fn random_operations_with_packing_and_copies_match_the_model() {
             discards: seed % 5 >= 2,
             has_codes: false,
             has_partial_units: true,
+            has_snapshots: false,
             destages_early: seed % 2 == 1,
         };
         run(totals, seed, seed % 7 < 3, features)

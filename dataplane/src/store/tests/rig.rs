@@ -4,9 +4,12 @@
 
 use xsan_formats::checksum::page_checksums;
 use xsan_formats::disk::superblock::Extent;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{
     BlockIndex, BlockKey, Epoch, GroupId, Layer, Lineage, NodeId, Seq, StoreId, Version, VolumeHandle,
+    VolumeId,
 };
+use xsan_formats::map::{ClusterMap, Volume};
 use xsan_formats::policy::Compression;
 use xsan_formats::units::{PAGE_SIZE, PageRange};
 
@@ -20,6 +23,7 @@ use crate::testing::{InvariantChecks, Random, Sectors, SimDevice, WHOLE};
 
 pub const JOURNAL_BYTES: u64 = 16 << 20;
 pub const DEVICE_BYTES: u64 = 64 << 20;
+pub const SNAPSHOTS: u32 = 30;
 pub const CLIENT: VolumeHandle = VolumeHandle(1);
 
 thread_local! {
@@ -83,6 +87,8 @@ pub struct Features {
     pub discards: bool,
     pub has_codes: bool,
     pub has_partial_units: bool,
+    /// A snapshot begins at each of the first layers, so their partial units are interleaved.
+    pub has_snapshots: bool,
     /// A few pages start a cycle. Otherwise destage waits for a pause or a half-full journal, as on a hard disk.
     pub destages_early: bool,
 }
@@ -241,6 +247,28 @@ impl Rig {
         self.store.set_policy(key(0).lineage, policy);
         self.store.expect_cold_data(features.has_codes);
         self.store.expect_partial_units(features.has_partial_units);
+        if features.has_snapshots {
+            let snapshot = |number| {
+                let (id, lineage, top) = (VolumeId(number), key(0).lineage, Layer(number));
+                (
+                    id,
+                    Volume {
+                        id,
+                        name: id.to_string(),
+                        lineage,
+                        top,
+                        snapshot_of: Some(VolumeId(0)),
+                        ..Volume::default()
+                    },
+                )
+            };
+            let volumes = (1..=SNAPSHOTS).map(snapshot).collect();
+            self.store.use_layers(&ClusterMap {
+                volumes,
+                feature_level: FeatureLevel::HIGHEST,
+                ..ClusterMap::default()
+            });
+        }
         if let Some(format) = self.store.wanted_format() {
             change_superblock(&self.capacity, pool(), |superblock| superblock.format = format).unwrap();
             self.store.on_format(format);

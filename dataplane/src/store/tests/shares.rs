@@ -12,8 +12,9 @@ const GROUP: GroupId = GroupId(3);
 /// Volume n has the priority `Priority::ALL[n]`, and writes to layer n.
 fn rig(is_rotational: bool) -> Rig {
     let mut rig = Rig::new(1, true).with(Features { is_rotational, ..Features::default() });
-    let priorities = [0, 2].map(|n| (VolumeHandle(n), Layer(n), Priority::ALL[n as usize])).into();
-    rig.store.set_policy(key(0).lineage, LineagePolicy { priorities, ..LineagePolicy::default() });
+    let reads = [0, 2].map(|n| (VolumeHandle(n), Priority::ALL[n as usize])).into();
+    let writes = [0, 2].map(|n| (Layer(n), Priority::ALL[n as usize])).into();
+    rig.store.set_policy(key(0).lineage, LineagePolicy { reads, writes, ..LineagePolicy::default() });
     rig
 }
 

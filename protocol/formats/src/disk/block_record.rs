@@ -29,7 +29,7 @@ pub const NO_CAPACITY: u32 = u32::MAX;
 /// Most pages of a packed unit. A unit that saves fewer than two pages stays plain.
 pub const PACKED_PAGES_MAX: u8 = PAGES_PER_UNIT as u8 - 2;
 
-/// How a unit is compressed.
+/// How a unit is compressed, or interleaved with others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Packing {
     /// With `pages` 0, the unit is plain, because this codec could not shrink it.
@@ -42,7 +42,27 @@ pub struct Packing {
 impl Packing {
     pub const NONE: Self = Self { codec: Compression::None, first: 0, pages: 0 };
 
-    /// Bits 0 to 3 are the codec, 4 to 7 the first page, and 8 to 11 the pages.
+    /// Plain pages that share a capacity unit: page n is at page (n + `by`) mod 16. Needs store format 5.
+    pub const fn interleaved(by: u8) -> Self {
+        Self { codec: Compression::None, first: by, pages: PAGES_PER_UNIT as u8 }
+    }
+
+    pub const fn is_interleaved(self) -> bool {
+        self.pages as usize == PAGES_PER_UNIT
+    }
+
+    /// The page of the capacity unit that has this page of an interleaved unit.
+    pub const fn place_of(self, page: usize) -> usize {
+        (page + self.first as usize) % PAGES_PER_UNIT
+    }
+
+    /// The pages with the data, counted from the start of the capacity unit.
+    pub const fn span(self) -> std::ops::Range<usize> {
+        let (first, pages) = (self.first as usize, self.pages as usize);
+        if pages == 0 || self.is_interleaved() { 0..PAGES_PER_UNIT } else { first..first + pages }
+    }
+
+    /// Bits 0 to 3 are the codec, 4 to 7 the first page, and 8 to 12 the pages.
     const fn encode(self) -> u16 {
         self.codec as u16 | (self.first as u16) << 4 | (self.pages as u16) << 8
     }
@@ -52,8 +72,11 @@ impl Packing {
             .get(usize::from(bits & 0xf))
             .ok_or(DiskFormatError::Field { field: "codec" })?;
         let (first, pages) = (bits as u8 >> 4, (bits >> 8) as u8);
-        let is_valid =
-            if pages == 0 { first == 0 } else { pages <= PACKED_PAGES_MAX && codec != Compression::None };
+        let is_valid = match codec {
+            _ if pages == 0 => first == 0,
+            Compression::None => usize::from(pages) == PAGES_PER_UNIT,
+            _ => pages <= PACKED_PAGES_MAX,
+        };
         check(is_valid, "packing").map(|()| Self { codec, first, pages })
     }
 }

@@ -33,19 +33,19 @@ pub enum StoreFormat {
     Extended = 3,
     /// The store may have partial units.
     PartialUnits = 4,
-    /// The store is one of several on its device.
-    Divided = 5,
+    /// The store may be one of several on its device, and may have interleaved units.
+    Fifth = 5,
 }
 
 impl StoreFormat {
-    pub const HIGHEST: Self = Self::Divided;
+    pub const HIGHEST: Self = Self::Fifth;
 
     pub const fn number(self) -> u16 {
         self as u16
     }
 
     fn decode(found: u16) -> Result<Self, DiskFormatError> {
-        let mut all = [Self::First, Self::Extended, Self::PartialUnits, Self::Divided].into_iter();
+        let mut all = [Self::First, Self::Extended, Self::PartialUnits, Self::Fifth].into_iter();
         all.find(|format| format.number() == found).ok_or(DiskFormatError::Version { found })
     }
 }

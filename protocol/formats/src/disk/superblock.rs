@@ -92,7 +92,7 @@ pub struct Superblock {
     pub wrapped_key: Option<[u8; WRAPPED_KEY_BYTES]>,
     /// 0 unless the role is `SharedCache`.
     pub journal_slots: u8,
-    /// It needs the format `Divided`. `None`: the store has the whole device.
+    /// It needs the format `Fifth`. `None`: the store has the whole device.
     pub part: Option<Part>,
 }
 
@@ -220,7 +220,7 @@ impl Superblock {
         let part = Part { index: raw.part_index, count: raw.part_count, bytes: raw.part_bytes.get() };
         let part = Some(part).filter(|part| *part != Part { index: 0, count: 0, bytes: 0 });
         let is_valid = |Part { index, count, bytes }| {
-            (format >= StoreFormat::Divided && role == Role::Capacity && raw.cached == 0)
+            (format >= StoreFormat::Fifth && role == Role::Capacity && raw.cached == 0)
                 && ((2..=DEVICE_STORES_MAX).contains(&count) && index < count)
                 && (bytes.is_multiple_of(UNIT_SIZE as u64) && bytes >= 2 * UNIT_SIZE as u64)
         };

@@ -10,7 +10,7 @@ use std::mem;
 use imbl::ordmap::DiffItem;
 use prost::Message;
 
-use super::{ClusterMap, MapError, layer_message, narrow};
+use super::{ClusterMap, LayerChange, MapError, layer_message, narrow};
 use crate::ids::{Layer, Lineage, MapVersion, NodeId, PoolId, VolumeId};
 use crate::limits::MAP_PART_BYTES;
 use crate::proto;
@@ -43,18 +43,10 @@ impl ClusterMap {
                 parts.part(group.encoded_len()).groups.push(group);
             }
         }
-        for item in before.layers.diff(&self.layers) {
-            match item {
-                DiffItem::Add(key, parent) | DiffItem::Update { new: (key, parent), .. } => {
-                    let layer = layer_message((key, parent));
-                    parts.part(layer.encoded_len()).layers.push(layer);
-                }
-                DiffItem::Remove(key, parent) => {
-                    let layer = layer_message((key, parent));
-                    parts.part(layer.encoded_len());
-                    parts.next.removed_layers.push(layer);
-                }
-            }
+        for LayerChange { lineage, layer, old, new } in self.layers.changes_since(&before.layers) {
+            let layer = layer_message((&(lineage, layer), &new.or(old).flatten()));
+            let part = parts.part(layer.encoded_len());
+            if new.is_some() { part.layers.push(layer) } else { parts.next.removed_layers.push(layer) }
         }
         for item in before.volumes.diff(&self.volumes) {
             match item {
@@ -124,10 +116,18 @@ impl ClusterMap {
             map.remove_pool(PoolId(narrow(*pool, "removed_pools", 0)?));
         }
         // Unchanged entries may refer to what was removed.
-        let check_all = !change.removed_nodes.is_empty()
-            || !change.removed_layers.is_empty()
-            || !change.removed_pools.is_empty();
+        let check_all = !change.removed_nodes.is_empty() || !change.removed_pools.is_empty();
         map.take(change.changed.unwrap_or_default(), check_all)?;
+        for removed in &change.removed_layers {
+            let (lineage, layer) = (Lineage(removed.lineage), Layer(removed.layer));
+            if map.layers.children(lineage, layer).next().is_some() {
+                return Err(MapError { field: "layers", entry: layer.0.into() });
+            }
+            if let Some(volume) = map.volumes.on_layer(lineage, layer).find(|volume| !map.has_top_of(volume))
+            {
+                return Err(MapError { field: "volumes.top_layer", entry: volume.id.0.into() });
+            }
+        }
         Ok(map)
     }
 }

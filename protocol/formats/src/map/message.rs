@@ -98,6 +98,11 @@ impl ClusterMap {
         self.check(&taken)
     }
 
+    pub(super) fn has_top_of(&self, volume: &Volume) -> bool {
+        self.layers.contains_key(&(volume.lineage, volume.top))
+            || volume.top == Layer(0) && self.layers.of_lineage(volume.lineage).next().is_none()
+    }
+
     /// Checks that everything exists to which these entries refer.
     fn check(&self, taken: &Taken) -> Result<(), MapError> {
         for (lineage, layer) in &taken.layers {
@@ -135,10 +140,7 @@ impl ClusterMap {
             if !self.pools.contains_key(&volume.pool) {
                 return Err(MapError { field: "volumes.pool", entry: u64::from(volume.id.0) });
             }
-            let of_lineage = (volume.lineage, Layer(0))..=(volume.lineage, Layer(u32::MAX));
-            let has_layers = self.layers.range(of_lineage).next().is_some();
-            let is_listed = self.layers.contains_key(&(volume.lineage, volume.top));
-            if !is_listed && (has_layers || volume.top != Layer(0)) {
+            if !self.has_top_of(volume) {
                 return Err(MapError { field: "volumes.top_layer", entry: u64::from(volume.id.0) });
             }
             if volume.frozen.is_some() && self.frozen_layer(volume).is_none() {

@@ -169,7 +169,7 @@ impl ClusterMap {
         for volume in self.volumes.of_lineage(lineage).filter(|volume| volume.is_leaving) {
             let mut next = Some(volume.top);
             while let Some(layer) = next.filter(|layer| !layers.contains_key(layer)) {
-                next = self.layers.get(&(lineage, layer)).copied().flatten();
+                next = self.layers.parent(lineage, layer);
                 layers.insert(layer, next);
             }
         }
@@ -198,7 +198,7 @@ impl ClusterMap {
         let old = self.pools.get(&self.volumes.of_lineage(from).next()?.pool)?;
         let new = self.pools.get(&one.pool)?;
         let media = |pool| if self.has_both_media() { pool } else { Media::Any };
-        let volumes = || self.volumes.of_lineage(from).filter(|volume| volume.snapshot_of.is_none());
+        let volumes = || self.volumes.writable_of(from);
         let unpacks = volumes().any(|volume| volume.was_compressed)
             && volumes().all(|volume| volume.compression == Compression::None);
         let never_grows = old.code.is_none()

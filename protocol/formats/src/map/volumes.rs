@@ -1,4 +1,4 @@
-//! The volumes of a map, found by id, name, lineage or origin.
+//! The volumes of a map, found by id, name, lineage, top layer or origin.
 
 use std::ops::{Deref, Index, IndexMut};
 
@@ -6,18 +6,22 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use super::{Volume, change_where};
-use crate::ids::{Lineage, VolumeId};
+use crate::ids::{Layer, Lineage, VolumeId};
 
 /// The volumes and snapshots of a cluster.
 ///
 /// Invariants
-/// - A volume keeps its name, lineage and origin while it is borrowed. Only `insert` gives it others.
+/// - A volume keeps its name, lineage, top and origin while it is borrowed. Only `insert` gives it others.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Volumes {
     by_id: OrdMap<VolumeId, Volume>,
     by_name: OrdMap<String, VolumeId>,
     by_lineage: OrdSet<(Lineage, VolumeId)>,
+    by_top: OrdSet<(Lineage, Layer, VolumeId)>,
     by_origin: OrdSet<(VolumeId, VolumeId)>,
+    /// These two leave out the snapshots, which outnumber the volumes by far.
+    writable: OrdSet<VolumeId>,
+    writable_by_lineage: OrdSet<(Lineage, VolumeId)>,
 }
 
 /// The volume of a snapshot, or the snapshot of a clone.
@@ -37,10 +41,8 @@ impl Volumes {
     /// Adds a volume, or replaces the one with this id.
     pub fn insert(&mut self, id: VolumeId, volume: Volume) {
         if let Some(before) = self.by_id.get(&id) {
-            if before.name == volume.name
-                && before.lineage == volume.lineage
-                && origin(before) == origin(&volume)
-            {
+            let place = |one: &Volume| (one.lineage, one.top, one.snapshot_of, one.cloned_from);
+            if before.name == volume.name && place(before) == place(&volume) {
                 self.by_id.insert(id, volume);
                 return;
             }
@@ -48,6 +50,11 @@ impl Volumes {
         }
         self.by_name.insert(volume.name.clone(), id);
         self.by_lineage.insert((volume.lineage, id));
+        self.by_top.insert((volume.lineage, volume.top, id));
+        if volume.snapshot_of.is_none() {
+            self.writable.insert(id);
+            self.writable_by_lineage.insert((volume.lineage, id));
+        }
         self.by_origin.extend(origin(&volume).map(|origin| (origin, id)));
         self.by_id.insert(id, volume);
     }
@@ -55,6 +62,9 @@ impl Volumes {
     pub fn remove(&mut self, id: &VolumeId) -> Option<Volume> {
         let removed = self.by_id.remove(id)?;
         self.by_lineage.remove(&(removed.lineage, *id));
+        self.by_top.remove(&(removed.lineage, removed.top, *id));
+        self.writable.remove(id);
+        self.writable_by_lineage.remove(&(removed.lineage, *id));
         if let Some(origin) = origin(&removed) {
             self.by_origin.remove(&(origin, *id));
         }
@@ -77,6 +87,23 @@ impl Volumes {
     pub fn of_lineage(&self, lineage: Lineage) -> impl Iterator<Item = &Volume> {
         let ids = self.by_lineage.range((lineage, VolumeId(0))..=(lineage, VolumeId(u32::MAX)));
         ids.map(|(_, id)| &self.by_id[id])
+    }
+
+    /// All volumes without the snapshots, by id.
+    pub fn writable(&self) -> impl Iterator<Item = &Volume> {
+        self.writable.iter().map(|id| &self.by_id[id])
+    }
+
+    /// The volumes of a lineage, without the snapshots.
+    pub fn writable_of(&self, lineage: Lineage) -> impl Iterator<Item = &Volume> {
+        let ids = self.writable_by_lineage.range((lineage, VolumeId(0))..=(lineage, VolumeId(u32::MAX)));
+        ids.map(|(_, id)| &self.by_id[id])
+    }
+
+    /// The volumes and snapshots whose top is this layer.
+    pub fn on_layer(&self, lineage: Lineage, layer: Layer) -> impl Iterator<Item = &Volume> {
+        let ids = self.by_top.range((lineage, layer, VolumeId(0))..=(lineage, layer, VolumeId(u32::MAX)));
+        ids.map(|(_, _, id)| &self.by_id[id])
     }
 
     /// The snapshots of a volume, or the clones of a snapshot. The oldest comes first.

@@ -161,7 +161,10 @@ pub mod flags {
     pub const PACKING: u16 = 2048;
     /// The read waits for the pace of background work. Needs feature level 6.
     pub const BACKGROUND: u16 = 4096;
-    pub const ALL: u16 = BACKGROUND
+    /// With `STORE_FULL`: the next destage frees the room, so writes wait. Needs feature level 7.
+    pub const PASSING: u16 = 8192;
+    pub const ALL: u16 = PASSING
+        | BACKGROUND
         | PACKING
         | STABLE
         | ROOM

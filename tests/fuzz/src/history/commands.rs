@@ -361,8 +361,21 @@ impl History {
                 Command::EndLockClaim(EndLockClaim { volume, nodes, granted })
             }
             4 => {
-                let (lineage, merge) = map.merges().pop_first()?;
-                Command::DropLayer(DropLayer { lineage: lineage.0, from: merge.from.0, into: merge.into.0 })
+                let merges = xsan_protocol::map::Merges::of(&map);
+                let (lineage, from, _) = merges.running().last()?;
+                if granted && map.feature_level >= FeatureLevel::JOINT_MERGES {
+                    let layers = merges
+                        .running()
+                        .map(|(of, layer, _)| xsan_protocol::map::layer_message((&(of, layer), &None)));
+                    return Some(Command::DropLayers(proto::command::DropLayers {
+                        layers: layers.collect(),
+                    }));
+                }
+                Command::DropLayer(DropLayer {
+                    lineage: lineage.0,
+                    from: from.0,
+                    into: map.layers.parent(lineage, from)?.0,
+                })
             }
             5 => {
                 let (volume, since) =

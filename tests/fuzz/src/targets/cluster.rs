@@ -270,6 +270,9 @@ pub fn commands() -> Vec<Command> {
             control_port: 81,
         }),
         Command::LeaveFamily(proto::command::LeaveFamily { volume: 3, policy: String::new() }),
+        Command::DropLayers(proto::command::DropLayers {
+            layers: vec![proto::Layer { lineage: 1, layer: 2, parent: None }],
+        }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 1 }),
         Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 8 }),
         Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1] }),

@@ -163,6 +163,7 @@ impl World {
             decisions: Term::new(clock, timing().leader_grace()),
             quorum_at: self.now,
             committing: None,
+            replaced: Default::default(),
             known: state,
         });
         self.spread_state();
@@ -239,6 +240,7 @@ impl World {
             {
                 leader.decisions.on_committed();
                 leader.committing = None;
+                leader.replaced.clear();
             }
         }
         self.hosts[host].control.known = self.control.state.clone();

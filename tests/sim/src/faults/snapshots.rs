@@ -37,14 +37,20 @@ impl World {
             }
             (5, _) => self.end_clone(host),
             (0..7, Some((_, handle))) => self.read_snapshot(handle),
-            (_, Some((volume, handle))) if !self.gateways.uses_handle(handle) => {
+            (_, Some((first, handle))) if !self.gateways.uses_handle(handle) => {
                 // Nothing else keeps the snapshot of a flattened clone.
                 let clones = self.clones();
                 let flatten =
                     clones.first().map(|(volume, _)| Command::Flatten(Flatten { volume: volume.0 }));
                 flatten.into_iter().for_each(|flatten| self.propose(host, flatten));
-                self.workload.doomed.insert(handle);
-                self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
+                // The layers of neighbours merge as one run.
+                let count = 1 + handle.0 as usize / 2 % 3;
+                for &(volume, handle) in snapshots.iter().filter(|(id, _)| *id >= first).take(count) {
+                    if !self.gateways.uses_handle(handle) {
+                        self.workload.doomed.insert(handle);
+                        self.propose(host, Command::DeleteVolume(DeleteVolume { volume: volume.0 }));
+                    }
+                }
             }
             _ => {}
         }

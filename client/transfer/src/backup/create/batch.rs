@@ -174,7 +174,7 @@ impl<'a> Prepared<'a> {
         }
         client.learn_addresses().await?;
         let cluster = client.cluster_status().await?.cluster_id;
-        snapshots.extend(source::all_snapshots(client).await?);
+        snapshots.extend(source::snapshots_of_backups(client).await?);
         let snapshots = Vec::from_iter(snapshots.iter().map(|one| entry(one).name));
         let (reader, own, monitor_copy) = (repository.clone(), cluster.clone(), monitor.clone());
         let (is_new, is_full) = (batch.options.new_repository, batch.options.full);

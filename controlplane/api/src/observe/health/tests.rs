@@ -75,6 +75,16 @@ fn the_volumes_are_reported_from_four_fifths_of_their_limit_on() {
 }
 
 #[test]
+fn merges_that_fall_behind_are_reported() {
+    for (merge_backlog, wanted) in [(999, &[][..]), (1000, &[("MERGES_BEHIND", "snapshots")])] {
+        let mut answers = answers(3, &[]);
+        let reports = answers.values_mut().flat_map(|answer| &mut answer.status.data);
+        reports.for_each(|data| data.merge_backlog = merge_backlog);
+        assert_eq!(found(&state(3, 3), answers), pairs(wanted));
+    }
+}
+
+#[test]
 fn an_open_cluster_and_a_weak_authority_are_reported() {
     let codes = |roster| {
         let status = status::cluster(&sample::survey_with(&state(3, 3), roster, answers(3, &[])));

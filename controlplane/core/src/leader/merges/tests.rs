@@ -6,8 +6,8 @@ use crate::sample;
 use crate::state::command::{DeleteVolume, EndSnapshot, NewSnapshots, RollBack};
 
 /// A cluster with volume `vm`, which had snapshots `a`, `b` and `c`. All but these are deleted.
-fn state(kept: &[&str]) -> ClusterState {
-    let mut state = sample::state(3, 3);
+fn state(level: FeatureLevel, kept: &[&str]) -> ClusterState {
+    let mut state = sample::at_level(&sample::state(3, 3), level);
     for (request, name) in (101..).zip(["a", "b", "c"]) {
         let snapshots = vec![(VolumeId(1), name.to_owned())];
         state.apply(&Command::BeginSnapshot(
@@ -33,44 +33,69 @@ fn chain(state: &ClusterState) -> usize {
     std::iter::successors(Some(volume.top), parent).count()
 }
 
+fn merging(state: &ClusterState) -> Vec<Layer> {
+    map::Merges::of(state.map()).running().map(|(_, layer, _)| layer).collect()
+}
+
 #[test]
-fn a_layer_is_dropped_once_all_primaries_have_searched() {
-    let mut state = state(&["c"]);
-    assert_eq!((chain(&state), state.map().merges().len()), (4, 1));
+fn below_level_7_a_layer_is_dropped_once_all_primaries_have_searched_its_lineage() {
+    let mut state = state(FeatureLevel::GUARDS, &["c"]);
+    assert_eq!((chain(&state), merging(&state).len()), (4, 1));
     let mut merges = Merges::default();
     let (now, old) = (state.version(), MapVersion(state.version().0 - 1));
-    assert_eq!(merges.decide(&state, |_, _| None), None);
+    assert_eq!(merges.decide(&state, |_, _, _| None), None);
+    let early = merges.decide(&state, |_, _, _| Some(old));
+    assert_eq!(early, None, "the nodes searched before they knew the merge");
+    assert_eq!(merges.decide(&state, |node, _, _| (node != NodeId(2)).then_some(now)), None);
     assert_eq!(
-        merges.decide(&state, |_, _| Some(old)),
+        merges.decide(&state, |_, _, layer| layer.map(|_| now)),
         None,
-        "the nodes searched before they knew the merge"
+        "earlier releases report no layers"
     );
-    assert_eq!(merges.decide(&state, |node, _| (node != NodeId(2)).then_some(now)), None);
-    let first = merges.decide(&state, |_, _| Some(now)).expect("all nodes have searched");
+    let first = merges.decide(&state, |_, _, _| Some(now)).expect("all nodes have searched");
     state.apply(&first);
     assert_eq!(chain(&state), 3);
     assert!(state.apply(&first).1.is_empty(), "a repeated command");
-    assert_eq!(merges.decide(&state, |_, _| Some(now)), None, "the next merge needs a new search");
+    assert_eq!(merges.decide(&state, |_, _, _| Some(now)), None, "the next merge needs a new search");
     let now = state.version();
-    let second = merges.decide(&state, |_, _| Some(now)).expect("all nodes have searched");
+    let second = merges.decide(&state, |_, _, _| Some(now)).expect("all nodes have searched");
     state.apply(&second);
     // The snapshot reads the lowest layer now, and the volume builds on it.
-    assert_eq!((chain(&state), top(&state, "c").top, state.map().merges().len()), (2, Layer(0), 0));
+    assert_eq!((chain(&state), top(&state, "c").top, merging(&state).len()), (2, Layer(0), 0));
     assert_eq!(ClusterState::from_image(state.image()).expect("the image is complete"), state);
 }
 
 #[test]
+fn one_command_drops_a_whole_run_and_a_stuck_layer_delays_no_other() {
+    let (mut state, mut merges) = (state(FeatureLevel::HIGHEST, &["c"]), Merges::default());
+    let ([lower, upper], now) = (merging(&state)[..].try_into().expect("both layers merge"), state.version());
+    let lineage = top(&state, "c").lineage;
+    assert_eq!(
+        [lower, upper].map(|layer| map::Merges::of(state.map()).target(lineage, layer)),
+        [Some(Layer(0)); 2]
+    );
+    let both = merges.decide(&state, |_, _, _| Some(now)).expect("all nodes have searched");
+    let (all_dropped, _) = state.tried(&both).expect("it is never refused");
+    assert_eq!((chain(&all_dropped), top(&all_dropped, "c").top), (2, Layer(0)));
+    let one = merges
+        .decide(&state, |_, _, layer| (layer == Some(upper)).then_some(now))
+        .expect("one layer is empty");
+    state.apply(&one);
+    assert_eq!((merging(&state), top(&state, "c").top), (vec![lower], lower));
+    // The search of the other layer still counts.
+    state.apply(&merges.decide(&state, |_, _, _| Some(now)).expect("all nodes have searched"));
+    assert_eq!(state.map().layers, all_dropped.map().layers);
+    assert!(state.apply(&both).1.is_empty(), "a repeated command");
+}
+
+#[test]
 fn layers_that_something_starts_at_stay() {
-    assert!(state(&["a", "b", "c"]).map().merges().is_empty());
-    // Only the volume itself reads both layers.
-    let all_deleted = state(&[]);
-    assert_eq!(all_deleted.map().merges().len(), 1);
+    let state = |kept| state(FeatureLevel::HIGHEST, kept);
+    assert!(merging(&state(&["a", "b", "c"])).is_empty());
+    // The volume still writes to its top.
+    assert_eq!(merging(&state(&[])).len(), 2);
     let mut kept = state(&["a", "c"]);
-    let Some((_, merge)) = kept.map().merges().pop_first() else {
-        panic!("the layer of `b` is to be dropped")
-    };
-    assert_eq!(top(&kept, "c").top, merge.from);
-    // A volume that restarts with other data has no merges that it knew before.
+    assert_eq!(merging(&kept), [top(&kept, "c").top]);
     kept.apply(&Command::RollBack(RollBack { snapshot: top(&kept, "a").id.0 }));
-    assert!(kept.map().merges().contains_key(&top(&kept, "a").lineage));
+    assert_eq!(merging(&kept), [top(&kept, "c").top]);
 }

@@ -47,15 +47,6 @@ fn check_move(map: &ClusterMap, from: Lineage, one: &Move) -> Checked {
     rule("its new lineage has no volume before the move is done", first_of(one.to).is_none())
 }
 
-fn layers_of(map: &ClusterMap, lineage: Lineage) -> impl Iterator<Item = (Layer, Option<Layer>)> {
-    let layers = map.layers.range((lineage, Layer(0))..=(lineage, Layer(u32::MAX)));
-    layers.map(|((_, layer), parent)| (*layer, *parent))
-}
-
-fn has_child(map: &ClusterMap, lineage: Lineage, layer: Layer) -> bool {
-    layers_of(map, lineage).any(|(_, parent)| parent == Some(layer))
-}
-
 fn check_layer(map: &ClusterMap, lineage: Lineage, layer: Layer, parent: Option<Layer>) -> Checked {
     let rule = rules_of(Key::Lineage(lineage));
     rule("its layers are below the counter", layer < map.layer_end)?;
@@ -64,8 +55,11 @@ fn check_layer(map: &ClusterMap, lineage: Lineage, layer: Layer, parent: Option<
         None => layer == Layer(0),
     };
     rule("its layers form one tree on layer 0", is_in_tree)?;
-    let is_top = map.volumes.of_lineage(lineage).any(|volume| volume.top == layer);
-    rule("each of its layers is a top or a parent", is_top || has_child(map, lineage, layer))
+    let is_top = map.volumes.on_layer(lineage, layer).any(|volume| volume.top == layer);
+    rule(
+        "each of its layers is a top or a parent",
+        is_top || map.layers.children(lineage, layer).next().is_some(),
+    )
 }
 
 /// The indexes that list the volume, and the place of its data.
@@ -79,7 +73,8 @@ fn check_place(state: &ClusterState, volume: &Volume) -> Checked {
     let others = || map.volumes.of_lineage(lineage).filter(|other| other.id != id);
     rule("its whole lineage is in one pool", others().all(|other| other.pool == volume.pool))?;
     rule("its handle is unique in its lineage", others().all(|other| other.handle != volume.handle))?;
-    let is_plain = top == Layer(0) && layers_of(map, lineage).next().is_none();
+    let is_plain = top == Layer(0) && map.layers.of_lineage(lineage).next().is_none();
+    rule("it is found by its top", map.volumes.on_layer(lineage, top).any(|one| one.id == id))?;
     rule("its top layer exists", is_plain || map.layers.contains_key(&(lineage, top)))?;
     let moves_part = map.moves.get(&lineage).is_some_and(|one| one.marks.is_some());
     rule("it leaves its family only by a move", moves_part || !volume.is_leaving)?;
@@ -91,7 +86,8 @@ fn check_place(state: &ClusterState, volume: &Volume) -> Checked {
     if volume.snapshot_of.is_some() {
         return Ok(());
     }
-    let is_shared = has_child(map, lineage, top) || others().any(|other| other.top == top);
+    let is_shared =
+        map.layers.children(lineage, top).next().is_some() || others().any(|other| other.top == top);
     rule("nothing else reads the layer that it writes", !is_shared)?;
     let is_origin = |origin| others().any(|other| other.id == origin && other.snapshot_of.is_some());
     rule("it is a clone only of a snapshot of its lineage", volume.cloned_from.is_none_or(is_origin))?;

@@ -88,7 +88,10 @@ fn a_clone_takes_its_snapshots_and_their_new_clones_along() {
     delete(&mut state, "c");
     assert!(state.map.moves.contains_key(&from), "old requests are still sent again");
     advance(&mut state);
-    assert!(state.map.moves.is_empty() && state.map.merge_of(to).is_some());
+    assert!(
+        state.map.moves.is_empty()
+            && xsan_formats::map::Merges::of(&state.map).running().any(|(of, ..)| of == to)
+    );
     assert_eq!(["a", "b"].map(|name| volume(&state, name).policy == "two"), [true, false]);
 }
 

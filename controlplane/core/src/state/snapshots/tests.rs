@@ -7,6 +7,8 @@ use super::super::command::{
     ResizeVolume, RollBack, ServePool, SetPolicy,
 };
 use super::super::tests::{cluster, new_volume};
+use xsan_formats::map::Merges;
+
 use super::*;
 
 const VOLUME: VolumeId = VolumeId(1);
@@ -87,10 +89,10 @@ fn the_layers_of_snapshots_that_were_not_taken_are_merged() {
     let before = named(&state, "vm");
     for request in 5..10 {
         begin(&mut state, &[(VOLUME, "a")], request);
-        assert_eq!(state.map.merge_of(before.lineage), None, "a primary may still write to the frozen layer");
+        assert_eq!(Merges::of(&state.map).backlog(), 0, "a primary may still write to the frozen layer");
         state.apply(&Command::EndSnapshot(EndSnapshot { request, taken: false }));
-        if let Some(merge) = state.map.merge_of(before.lineage) {
-            let drop = DropLayer { lineage: before.lineage.0, from: merge.from.0, into: merge.into.0 };
+        for (lineage, from, _) in Merges::of(&state.map).running() {
+            let drop = DropLayer { lineage: lineage.0, from: from.0, into: before.top.0 };
             state.drop_layer(&drop, &mut Touched::default()).expect("it is never refused");
         }
         let after = named(&state, "vm");

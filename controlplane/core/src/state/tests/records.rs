@@ -174,6 +174,9 @@ fn commands_and_replies_survive_their_encoding() {
             command: Some(Box::new(new_volume("w", 3).into())),
         })),
         Command::LeaveFamily(proto::command::LeaveFamily { volume: 3, policy: "capacity".into() }),
+        Command::DropLayers(proto::command::DropLayers {
+            layers: vec![proto::Layer { lineage: 1, layer: 2, parent: None }],
+        }),
         Command::MoveHome(proto::command::MoveHome { lineage: 1, home: 2 }),
         Command::ChangeGroupCount(proto::command::ChangeGroupCount { pool: 1, group_count: 1024 }),
         Command::MoveToSuccessors(proto::command::MoveToSuccessors { lineages: vec![1, 2] }),

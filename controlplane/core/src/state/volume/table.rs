@@ -4,7 +4,7 @@
 //! - Exactly the volumes of the map have a record.
 //! - Only a volume that moves has earlier values.
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::{ClusterMap, MoveStage};
 use xsan_formats::proto::{EarlierPolicy, FileOwner, LimitsChange, VolumeRecord};
@@ -51,6 +51,7 @@ pub(in crate::state) struct VolumePrivate {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Properties {
     records: OrdMap<VolumeId, VolumePrivate>,
+    by_request: OrdSet<(u64, VolumeId)>,
     /// The values of moving volumes before their move.
     earlier: OrdMap<VolumeId, EarlierPolicy>,
 }
@@ -111,7 +112,8 @@ impl Properties {
 
     /// Whether this request has created a volume or snapshot that still exists.
     pub(in crate::state) fn knows_request(&self, request: u64) -> bool {
-        request != 0 && self.records.values().any(|record| record.request == request)
+        request != 0
+            && self.by_request.range((request, VolumeId(0))..).next().is_some_and(|(of, _)| *of == request)
     }
 
     pub(in crate::state) fn earlier(&self, id: VolumeId) -> Option<&EarlierPolicy> {
@@ -119,10 +121,13 @@ impl Properties {
     }
 
     pub(in crate::state) fn insert(&mut self, id: VolumeId, record: VolumePrivate) {
-        self.records.insert(id, record);
+        if let Some(before) = self.records.insert(id, record) {
+            self.by_request.remove(&(before.request, id));
+        }
+        self.by_request.extend((record.request != 0).then_some((record.request, id)));
     }
 
-    /// The caller touches the volume.
+    /// The caller touches the volume, and leaves its request as it is.
     pub(in crate::state) fn edit(&mut self, id: VolumeId) -> &mut VolumePrivate {
         self.records.entry(id).or_default()
     }
@@ -155,7 +160,9 @@ impl Properties {
     }
 
     pub(in crate::state) fn remove(&mut self, id: VolumeId) {
-        self.records.remove(&id);
+        if let Some(removed) = self.records.remove(&id) {
+            self.by_request.remove(&(removed.request, id));
+        }
         self.earlier.remove(&id);
     }
 
@@ -211,6 +218,9 @@ impl Properties {
             "exactly the volumes of the map have a private part",
             self.records.keys().eq(map.volumes.keys()),
         )?;
+        let requests =
+            self.records.iter().filter(|(_, one)| one.request != 0).map(|(id, one)| (one.request, *id));
+        rule("volumes are found by their requests", self.by_request == requests.collect())?;
         let is_moving = |id| {
             let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));
             one.is_some_and(|one| one.stage != MoveStage::Done)

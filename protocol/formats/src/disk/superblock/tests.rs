@@ -88,7 +88,7 @@ fn overlapping_regions_are_refused() {
 fn a_part_needs_its_format_and_a_place_on_the_device() {
     let part = Part { index: 2, count: 3, bytes: 1 << 30 };
     let of =
-        |part| Superblock { format: StoreFormat::Divided, part: Some(part), cached: false, ..example("one") };
+        |part| Superblock { format: StoreFormat::Fifth, part: Some(part), cached: false, ..example("one") };
     assert_eq!(Superblock::decode(&of(part).encode()), Ok(of(part)));
     let earlier = Superblock { format: StoreFormat::PartialUnits, ..of(part) };
     let wrong = [Part { index: 3, ..part }, Part { index: 0, count: 1, ..part }, Part { bytes: 0, ..part }];

@@ -65,7 +65,7 @@ fn a_change_leads_from_any_map_to_any_later_one() {
     let mut after = before.clone();
     after.version = MapVersion(2);
     after.volumes.remove(&VolumeId(1));
-    after.volumes[&VolumeId(2)].top = Layer(8);
+    after.volumes.insert(VolumeId(2), Volume { top: Layer(8), ..after.volumes[&VolumeId(2)].clone() });
     after.layers.insert((Lineage(2), Layer(0)), None);
     after.layers.insert((Lineage(2), Layer(8)), Some(Layer(0)));
     after.volumes.insert(VolumeId(4), Volume { id: VolumeId(4), ..after.volumes[&VolumeId(3)].clone() });
@@ -82,10 +82,10 @@ fn a_change_leads_from_any_map_to_any_later_one() {
 
     let mut last = after.clone();
     last.version = MapVersion(3);
-    last.layers.clear();
+    last.layers = Default::default();
     last.moves.remove(&Lineage(3));
     assert_eq!((after.copied_from(to), last.copied_from(to)), (Some(Lineage(3)), None));
-    last.volumes[&VolumeId(2)].top = Layer(0);
+    last.volumes.insert(VolumeId(2), Volume { top: Layer(0), ..last.volumes[&VolumeId(2)].clone() });
     assert_eq!(after.changed_by(transfer(last.changes_since(&after))), Ok(last.clone()));
     assert_eq!(after.changed_by(transfer(last.changes_since(&ClusterMap::default()))), Ok(last));
 }
