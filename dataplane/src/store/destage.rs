@@ -156,6 +156,8 @@ pub struct Destage {
     pace: Pace,
     /// The last cycle was for the packer. The journal gets the next one, if it needs one.
     was_for_arrivals: bool,
+    /// The flush of a clean stop, which follows the running checkpoint.
+    last_flush: Option<u64>,
 }
 
 impl Destage {
@@ -181,6 +183,7 @@ impl Destage {
             ended_ns: 0,
             pace: Pace::default(),
             was_for_arrivals: false,
+            last_flush: None,
         }
     }
 
@@ -239,6 +242,21 @@ impl Store {
                 return;
             }
         }
+    }
+
+    /// Like `flush`, for a clean stop. A checkpoint first records which entries are acknowledged.
+    ///
+    /// Only later entries of a group say that otherwise. The replica would drop its last ones, and get them again by resync.
+    pub fn flush_last(&mut self, token: u64) {
+        if self.failed
+            || !self.destage.is_idle()
+            || !self.repairs.are_done()
+            || self.index.oldest_dirty().is_none()
+        {
+            return self.flush(token);
+        }
+        self.destage.last_flush = Some(token);
+        self.enter_flush(Phase::FlushRecords);
     }
 
     /// Whether trimmed capacity should be freed now, although the journal has room.
@@ -569,6 +587,9 @@ impl Store {
                 let before_copy = std::mem::take(&mut self.destage.before_copy);
                 self.destage.phase = if before_copy { Phase::Copy } else { Phase::Idle };
                 self.destage.ended_ns = self.now_ns;
+                if let Some(token) = self.destage.last_flush.take() {
+                    self.flush(token);
+                }
             }
             // `step_records` checks whether more records follow.
             Phase::Records => {}

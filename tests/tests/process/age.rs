@@ -202,3 +202,21 @@ fn merges_keep_up_with_the_schedules_of_many_clones() {
     println!("at most {most} layers waited in {:.1?}", started.elapsed());
     assert!(most < 2 * CLONES);
 }
+
+/// A node that stopped directly after 64 MiB of flushed writes got 61 MiB of them again.
+#[test]
+fn a_node_that_stops_keeps_the_writes_that_it_has() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.run("policy set default --locality any").unwrap();
+    cluster.create_volume("vm", "256MiB", 3).unwrap();
+    let mut client = cluster.connect(0, "vm").unwrap();
+    // Each write is the last one of its block, and nearly each the last one of its group.
+    (0..64).for_each(|block| client.write((block * BLOCK) as u64, &vec![1; MIB as usize]).unwrap());
+    client.flush().unwrap();
+    cluster.stop_node(2).unwrap();
+    client.write(0, &[2; PAGE]).unwrap();
+    cluster.start_again(&[2]).unwrap();
+    let moved = cluster.wait_healthy(DEADLINE).unwrap().groups.unwrap().resync_bytes_moved;
+    println!("{moved} bytes were sent again");
+    assert!((1..=4 * MIB).contains(&moved));
+}
