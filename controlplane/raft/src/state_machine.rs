@@ -338,12 +338,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
             store: self.store.clone(),
+            state: self.state.clone(),
             record: proto::SnapshotRecord {
                 format: u32::from(FORMAT),
                 last: self.applied.as_ref().map(encoding::position),
                 membership_position: self.membership.log_id().as_ref().map(encoding::position),
                 membership: Some(encoding::membership_record(self.membership.membership())),
-                image: Some(blocking(|| self.state.image())),
+                image: None,
             },
         }
     }
@@ -373,6 +374,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 #[derive(Debug)]
 pub struct SnapshotBuilder {
     store: LogStore,
+    state: ClusterState,
+    /// Everything but the image.
     record: proto::SnapshotRecord,
 }
 
@@ -380,10 +383,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        // A large state takes a while to encode.
+        // A large state takes a while to encode. Commands are applied meanwhile.
         blocking(|| {
-            self.store.save_snapshot(&self.record)?;
-            Ok(into_snapshot(self.record.clone())?)
+            let record = proto::SnapshotRecord { image: Some(self.state.image()), ..self.record.clone() };
+            self.store.save_snapshot(&record)?;
+            Ok(into_snapshot(record)?)
         })
     }
 }
