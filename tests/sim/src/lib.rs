@@ -20,6 +20,7 @@ mod control;
 mod faults;
 mod gateway;
 mod host;
+pub mod hunt;
 mod links;
 mod liveness;
 mod memory;

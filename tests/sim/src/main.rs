@@ -1,16 +1,13 @@
 //! `xsan-sim`: runs seeds of the simulator and prints the command that replays a failing one.
 
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use xsan_formats::mutation::Mutation;
-use xsan_sim::{
-    AGED_SEEDS, COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan,
-    RETURN_SEEDS, Summary, Violation,
-};
+use xsan_sim::{COLD_SEEDS, FAULTS, FAULTS_COLD, FAULTS_RARE, Plan, Summary, Violation, hunt};
 
 /// A run of this many seeds must meet every kind of fault.
 const SEEDS_OF_ALL_FAULTS: u64 = 1000;
@@ -45,7 +42,7 @@ struct Options {
     #[arg(long, default_value_t = 60)]
     log_lines: usize,
     /// Injects each known bug in turn, or only the named ones.
-    /// The simulator must find each bug within --seeds seeds. Bugs of cold data or of links begin with their own seeds.
+    /// The simulator must find each bug within --seeds seeds. It tries only seeds whose plans can show the bug.
     #[arg(long, value_name = "NAME", value_parser = mutation, num_args = 0.., value_delimiter = ',')]
     mutations: Option<Vec<Mutation>>,
     /// Injects this bug.
@@ -86,7 +83,10 @@ struct Campaign {
 
 impl Campaign {
     fn run(&self) -> Outcome {
-        let next = AtomicU64::new(self.first);
+        let suits = |seed: &u64| {
+            self.mutation.is_none_or(|bug| self.seeds == 1 || hunt::suits(bug, &Plan::of(*seed)))
+        };
+        let seeds = Mutex::new((self.first..).filter(suits).take(self.seeds as usize));
         let stop = AtomicBool::new(false);
         let started = Instant::now();
         let outcome = Mutex::new(Outcome { seeds: 0, summary: Summary::default(), failure: None });
@@ -95,11 +95,11 @@ impl Campaign {
                 scope.spawn(|| {
                     Mutation::inject(self.mutation);
                     loop {
-                        let seed = next.fetch_add(1, Ordering::Relaxed);
+                        let seed = seeds.lock().unwrap_or_else(PoisonError::into_inner).next();
                         let late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-                        if seed >= self.first + self.seeds || late || stop.load(Ordering::Relaxed) {
+                        let Some(seed) = seed.filter(|_| !late && !stop.load(Ordering::Relaxed)) else {
                             return;
-                        }
+                        };
                         if self.tight && !Plan::of(seed).tight {
                             continue;
                         }
@@ -223,22 +223,7 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
     println!("| --- | --- | ---: | --- |");
     let mut missed = 0;
     for &mutation in mutations {
-        let cold = Mutation::CooledUnstable as usize..=Mutation::SwitchedUnstable as usize;
-        let lasting = Mutation::LeaseWithoutMaps as usize..=Mutation::LeaderStays as usize;
-        let paths = Mutation::PathUnconfirmed as usize..=Mutation::PathUnconfirmed as usize;
-        let returns = Mutation::StoreReturnsUnnoticed as usize..=Mutation::StoreReturnsUnnoticed as usize;
-        let leaving = Mutation::SharedLayersLeft as usize..=Mutation::FamilyFollowsMarks as usize;
-        let aged = Mutation::RunMergedUnordered as usize..=Mutation::InterleavedUnrotated as usize;
-        let families = [
-            (aged, AGED_SEEDS.start),
-            (leaving, LEAVING_SEEDS.start),
-            (cold, COLD_SEEDS.start),
-            (lasting, LASTING_SEEDS.start),
-            (paths, PATH_SEEDS.start),
-            (returns, RETURN_SEEDS.start),
-        ];
-        let family = families.into_iter().find(|(bugs, _)| bugs.contains(&(mutation as usize)));
-        let first = campaign.first.max(family.map_or(0, |(_, first)| first));
+        let first = campaign.first.max(hunt::first_seed(mutation));
         let outcome = Campaign { first, mutation: Some(mutation), progress: false, ..*campaign }.run();
         let found = match outcome.failure {
             Some((seed, failure)) if failure.fails_without_bug => {
@@ -246,7 +231,7 @@ fn find_mutations(campaign: &Campaign, mutations: &[Mutation]) -> ExitCode {
                 format!("seed {seed} fails without the bug | {}", first_line(&failure.violation.message, 80))
             }
             Some((seed, failure)) => {
-                format!("{} | {}", seed - first + 1, first_line(&failure.violation.message, 80))
+                format!("{} (seed {seed}) | {}", outcome.seeds, first_line(&failure.violation.message, 80))
             }
             None => {
                 missed += 1;

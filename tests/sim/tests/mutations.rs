@@ -5,25 +5,18 @@
 use std::collections::BTreeSet;
 
 use xsan_formats::mutation::Mutation;
-use xsan_sim::{COLD_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PATH_SEEDS, Plan, run};
+use xsan_sim::{Plan, hunt, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
-const SEEDS_MAX: u64 = 300;
+const SEEDS_MAX: usize = 300;
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss a bug, enter the printed one.
 fn assert_found(mutations: &[Mutation], known: u64) {
-    assert_found_among(mutations, known, |_| true);
-}
-
-/// Like `assert_found`, for bugs that only some plans can show.
-fn assert_found_among(mutations: &[Mutation], known: u64, suits: fn(&Plan) -> bool) {
     let find = |mutation: &Mutation| {
         Mutation::inject(Some(*mutation));
-        let first = [LEAVING_SEEDS.start, PATH_SEEDS.start, LASTING_SEEDS.start, COLD_SEEDS.start]
-            .into_iter()
-            .find(|first| *first <= known)
-            .unwrap_or(1);
-        let others = (first..first + SEEDS_MAX).filter(|seed| suits(&Plan::of(*seed)));
+        // The families of seeds begin at whole millions.
+        let first = (known - known % 1_000_000).max(1);
+        let others = (first..).filter(|seed| hunt::suits(*mutation, &Plan::of(*seed))).take(SEEDS_MAX);
         let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
         Mutation::inject(None);
         println!("{mutation:?}: found by seed {found:?}");
@@ -70,13 +63,13 @@ fn finds_bugs_in_partial_units() {
 fn finds_bugs_in_local_reads() {
     assert_found(&[Mutation::LocalReadUnapplied], 1);
     assert_found(&[Mutation::LocalReadInMove], 26);
-    assert_found_among(&[Mutation::RemovedMemberServes], 2, |plan| plan.weights.drop_member > 0);
+    assert_found(&[Mutation::RemovedMemberServes], 2);
     assert_found(&[Mutation::LocalReadOtherMap], 774);
 }
 
 #[test]
 fn finds_a_fenced_writer() {
-    assert_found_among(&[Mutation::FencedWriterKept], 214, |plan| plan.weights.reopen >= 100);
+    assert_found(&[Mutation::FencedWriterKept], 214);
 }
 
 #[test]
@@ -101,8 +94,8 @@ fn finds_bugs_in_cold_data() {
 
 #[test]
 fn finds_bugs_in_moves() {
-    assert_found_among(&[Mutation::MoveFillIgnored], 77, |plan| plan.crowded.is_some());
-    assert_found_among(&[Mutation::MoveTurnedUncleared], 798, |plan| plan.crowded.is_some());
+    assert_found(&[Mutation::MoveFillIgnored], 77);
+    assert_found(&[Mutation::MoveTurnedUncleared], 798);
 }
 
 #[test]
@@ -117,4 +110,10 @@ fn finds_bugs_in_the_decisions_about_links() {
 #[test]
 fn finds_bugs_in_the_copy_of_a_clone() {
     assert_found(&[Mutation::SharedLayersLeft, Mutation::FamilyFollowsMarks], 8_000_001);
+}
+
+#[test]
+fn finds_bugs_in_merges_of_runs_and_in_interleaved_units() {
+    assert_found(&[Mutation::InterleavedUnrotated], 9_000_000);
+    assert_found(&[Mutation::RunMergedUnordered], 9_000_006);
 }
