@@ -88,7 +88,7 @@ impl Lineages {
             self.tree_count -= usize::from(state.tree.is_some());
             let has_layers = |map: &ClusterMap| map.layers.contains_key(&(lineage, Layer(0)));
             if !difference.has_moved && has_layers(&before) && has_layers(map) && state.is_used {
-                state.change(lineage, (&before, map), &difference, &mut changes);
+                state.change(lineage, (&before, map), &difference, &self.merges, &mut changes);
             } else {
                 let new = LineageState::of(map, lineage, &state);
                 new.compare(&state, lineage, (&before, map), &mut changes);
@@ -381,6 +381,7 @@ impl LineageState {
         lineage: Lineage,
         (before, map): (&ClusterMap, &ClusterMap),
         difference: &Difference<'_>,
+        merges: &Merges,
         changes: &mut LineageChanges,
     ) {
         let Difference { old, new, layers, .. } = difference;
@@ -409,7 +410,10 @@ impl LineageState {
         for lost in old_views.iter().filter(|view| tree.view(view.handle).is_none()) {
             // The next top below reads everything that the lost view has read there.
             let chain = std::iter::successors(Some(lost.top), |layer| before.layers.parent(lineage, *layer));
-            searched.extend(chain.take_while(|layer| !tree.is_top(*layer)));
+            // A merge empties its layer anyway. To start it again with each deletion would let it never end.
+            searched.extend(
+                chain.take_while(|layer| !tree.is_top(*layer)).filter(|layer| !merges.has(lineage, *layer)),
+            );
         }
         // The search of a move has rules for deleted layers, which `deleted` applies to whole lineages.
         changes.must_search |= tree.is_moving && !searched.is_empty();

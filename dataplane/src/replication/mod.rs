@@ -389,6 +389,9 @@ impl Replication {
         }
         if lineages.map().feature_level < FeatureLevel::JOINT_MERGES {
             all.lineages.extend(all.layers.iter().map(|(lineage, _)| *lineage));
+        } else {
+            // The leader may not see the pause, and would take them for empty.
+            all.layers.extend(lineages.merges().paused());
         }
         match self.map_version.filter(|_| lineages.is_emptying() && searched == self.groups_to_lead) {
             Some(version) => Searched { version, ..all },

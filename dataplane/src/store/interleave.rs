@@ -30,6 +30,14 @@ pub fn is_sparse(version: Version) -> bool {
     version.is_partial() && version.pages().count_ones() <= PAGES_MAX
 }
 
+/// Whether the merge of two units of closed layers takes no more capacity than they do.
+pub fn merges_without_growth(upper: Version, lower: Version) -> bool {
+    // More than half a unit rarely finds a partner.
+    let whole = PAGES_PER_UNIT as u32;
+    let cost = |pages: u16| Some(pages.count_ones()).filter(|count| 2 * count <= whole).unwrap_or(whole);
+    cost(upper.pages() | lower.pages()) <= cost(upper.pages()) + cost(lower.pages())
+}
+
 impl Unit {
     /// The pages that take room when the unit is interleaved. A copied unit also has zeroes for its absent pages.
     pub(super) fn interleaved_pages(&self) -> u16 {
@@ -166,4 +174,22 @@ pub(super) fn choose(block: &Block, room: usize) -> (u64, bool) {
         0
     };
     (units, is_early || is_cut)
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_formats::ids::{Epoch, Seq};
+
+    use super::*;
+
+    /// Such merges used the reserve of a full store, and never gave it back.
+    #[test]
+    fn two_units_that_shared_their_places_grow_into_one_that_cannot() {
+        let of = |pages: u16| Version::new(Epoch(1), Seq(1)).with_absent(!pages);
+        let stays = |upper, lower| merges_without_growth(of(upper), of(lower));
+        assert!(!stays(0x001f, 0x0f00) && !stays(0x00ff, 0x0f00));
+        assert!(
+            stays(0x000f, 0x0f00) && stays(0x00ff, 0x000f) && stays(0x01ff, 0x1000) && stays(0x00ff, 0xff00)
+        );
+    }
 }

@@ -64,7 +64,7 @@ pub use format::{
 };
 pub use grow::Growth;
 pub use index::{unit_bits, version_after};
-pub use interleave::is_sparse;
+pub use interleave::{is_sparse, merges_without_growth};
 pub use layout::{PLAIN_BYTES, plan_journal_slots};
 pub use memory::{BYTES_PER_INDEX_BYTE, StoreMemory};
 pub use policies::LineagePolicy;

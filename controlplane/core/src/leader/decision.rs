@@ -93,6 +93,7 @@ impl Deciders {
         slow: &BTreeSet<NodeId>,
         contacts: &Contacts,
     ) -> Vec<Command> {
+        self.merges.follow(state);
         // Such a leader would take the healthy nodes for dead, and leave the only copies on its own.
         if leases.is_cut_off(now, state) {
             return Vec::new();

@@ -21,6 +21,11 @@ const DROPS_MAX: usize = 256;
 pub struct Merges(map::Merges);
 
 impl Merges {
+    /// Notes the merges that a move has paused. Below level `JOINT_MERGES`, no report names them.
+    pub fn follow(&mut self, state: &ClusterState) {
+        self.0.update(state.map());
+    }
+
     /// Returns the command that drops empty layers, if there are any.
     ///
     /// `searched` returns the newest map under which a node has searched a lineage or layer in all groups that it leads.
@@ -29,7 +34,7 @@ impl Merges {
         state: &ClusterState,
         searched: impl Fn(NodeId, Lineage, Option<Layer>) -> Option<MapVersion>,
     ) -> Option<Command> {
-        self.0.update(state.map());
+        self.follow(state);
         let (is_joint, mut pools) = (state.feature_level() >= FeatureLevel::JOINT_MERGES, BTreeMap::new());
         let mut empty = self.0.running().filter(|&(lineage, layer, since)| {
             let Some(volume) = state.map().volumes.of_lineage(lineage).next() else { return false };

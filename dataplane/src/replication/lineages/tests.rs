@@ -171,10 +171,32 @@ fn a_family_that_follows_its_changes_equals_one_that_is_built_again() {
             for (layer, _) in map.layers.of_lineage(lineage) {
                 let merges = map.is_merging(lineage, layer);
                 assert_eq!(lineages.merges.has(lineage, layer), merges, "seed {seed}, {layer:?}");
-                assert!(
-                    !merges || was_merging.contains(&layer) || changes.layers.contains(&(lineage, layer))
-                );
+                // A merge that each deletion started again would never end.
+                let is_searched = changes.layers.contains(&(lineage, layer));
+                assert!(!merges || was_merging.contains(&layer) != is_searched, "seed {seed}, {layer:?}");
             }
         }
     }
+}
+
+/// A leader that had missed the pause took such a layer for empty.
+#[test]
+fn a_merge_that_waits_for_a_move_is_listed_as_paused() {
+    let (lineage, id) = (Lineage(1), VolumeId(1));
+    let mut map =
+        ClusterMap { layer_end: Layer(3), feature_level: FeatureLevel::HIGHEST, ..ClusterMap::default() };
+    map.layers.extend(
+        [(0, None), (1, Some(0)), (2, Some(1))]
+            .map(|(layer, parent)| ((lineage, Layer(layer)), parent.map(Layer))),
+    );
+    map.volumes.insert(id, Volume { id, lineage, top: Layer(2), ..Volume::default() });
+    let mut merges = Merges::of(&map);
+    assert!(merges.has(lineage, Layer(1)) && merges.paused().next().is_none());
+    let (stage, since) = (MoveStage::Copying, MapVersion(1));
+    map.moves.insert(lineage, Move { to: Lineage(2), pool: PoolId(2), stage, since, turns: 0, marks: None });
+    merges.update(&map);
+    assert_eq!(
+        (merges.has(lineage, Layer(1)), Vec::from_iter(merges.paused())),
+        (false, vec![(lineage, Layer(1))])
+    );
 }

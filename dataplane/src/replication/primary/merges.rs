@@ -23,7 +23,7 @@ use xsan_formats::units::{PAGE_SIZE, PageRange, UNIT_SIZE, UNITS_PER_BLOCK};
 use super::Primary;
 use crate::replication::context::{Context, ReadPurpose};
 use crate::replication::pace::Work;
-use crate::store::{ReadPages, is_sparse};
+use crate::store::{ReadPages, is_sparse, merges_without_growth};
 
 /// A unit that is to be moved. `key` is its block in the upper layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,12 +226,13 @@ impl Primary {
     /// Whether the merge may use the reserve of a store that is full for clients.
     ///
     /// In a lineage with packed units, only a completion frees the unit below. It stays as large, or is packed again.
-    /// Two partial units become one, which is interleaved again.
+    /// Two partial units become one, which is interleaved again and may be too large to share its place.
     fn may_borrow(&self, context: &Context<'_>, merge @ Merge { key, unit, into, is_needed }: Merge) -> bool {
         let view = context.stores.view(self.replica.store);
         if self.interleaves_again(context, merge) {
-            return self.replica.unit_version(context, BlockKey { layer: into, ..key }, unit)
-                != Version::ZERO;
+            let [upper, lower] = [key, BlockKey { layer: into, ..key }]
+                .map(|key| self.replica.unit_version(context, key, unit));
+            return lower != Version::ZERO && merges_without_growth(upper, lower);
         }
         let stays_small =
             view.packs(key.lineage) || view.may_be_packed(key.lineage) && !view.is_packed(self.id, key);

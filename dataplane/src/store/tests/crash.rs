@@ -392,9 +392,9 @@ impl Replay {
                 self.settle()
             }
             Step::PackAndWrite(index, pages, content) => {
-                self.rig.now_ns += 20_000_000_000;
-                self.rig.store.tick(self.rig.now_ns);
                 let before = self.rig.store.counters.packed_units;
+                // The first tick may only start the destage that the packer waits for.
+                let mut ticks = 0..3;
                 loop {
                     self.rig.end_turn();
                     if self.rig.store.counters.packed_units > before {
@@ -403,7 +403,14 @@ impl Replay {
                     if self.rig.operations == self.left {
                         return false;
                     }
-                    assert!(self.rig.complete_one(), "nothing was packed");
+                    if !self.rig.complete_one() {
+                        assert!(
+                            ticks.next().is_some(),
+                            "nothing was packed before the write to block {index}"
+                        );
+                        self.rig.now_ns += 20_000_000_000;
+                        self.rig.store.tick(self.rig.now_ns);
+                    }
                 }
             }
             Step::Turn => self.settle(),

@@ -130,6 +130,11 @@ impl Merges {
         self.running.iter().map(|(&(lineage, layer), since)| (lineage, layer, *since))
     }
 
+    /// The layers whose merge waits for the end of a move.
+    pub fn paused(&self) -> impl Iterator<Item = (Lineage, Layer)> {
+        self.map.moves.keys().flat_map(|lineage| self.possible.range(all_of(*lineage))).copied()
+    }
+
     pub fn has(&self, lineage: Lineage, layer: Layer) -> bool {
         self.running.contains_key(&(lineage, layer))
     }
