@@ -408,6 +408,7 @@ impl Observer {
             log.add(unix_ms, "scrub-ended", "groups".to_owned(), message);
         }
         seen.requested = requested;
+        seen.ended.retain(|group, _| state.map().pools.contains_key(&group.pool()));
     }
 }
 

@@ -324,6 +324,7 @@ impl Driver {
             let in_use = store.take_growth().filter(|(group, ..)| self.replication.is_in(*group, *id));
             in_use.for_each(|(group, key, units)| self.usage.on_growth(group, key, units));
         }
+        self.usage.forget_deleted(&self.replication.shared.lineages);
     }
 
     /// Passes the stores' events to replication until no store has another one.
@@ -367,7 +368,7 @@ impl Driver {
     pub fn stop(&mut self, out: &mut Vec<Output>) {
         for (id, store) in self.stores.0.iter_mut().filter(|(id, _)| !self.closed.contains(id)) {
             self.stopping.insert(*id);
-            store.flush(STOP_TOKEN);
+            store.flush_last(STOP_TOKEN);
         }
         // A store whose failure is not reported yet stops only after that report.
         for id in self.failed.clone() {

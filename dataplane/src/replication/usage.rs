@@ -83,6 +83,8 @@ pub(super) struct Usage {
     checked: BTreeMap<GroupId, Check>,
     parts: BTreeMap<(GroupId, Lineage), Part>,
     totals: BTreeMap<(Lineage, Layer), Units>,
+    /// The number of `totals` after those of deleted layers were last removed.
+    kept_totals: usize,
     /// The time at which the pace has caught up with the work so far.
     paid_ns: u64,
 }
@@ -173,6 +175,20 @@ impl Usage {
             sums.len() - 1
         });
         self.totals.entry((lineage, layer)).or_default().stored += add(&mut sums[index].1);
+    }
+
+    /// Removes the counts of deleted layers, whenever the counts have doubled. Without requests, no check removes them.
+    pub fn forget_deleted(&mut self, lineages: &Lineages) {
+        if self.totals.len() <= 2 * self.kept_totals {
+            return;
+        }
+        let exists = |lineage, layer| !lineages.is_deleted(BlockKey { lineage, layer, index: BlockIndex(0) });
+        self.totals.retain(|(lineage, layer), _| exists(*lineage, *layer));
+        self.parts.retain(|(_, lineage), part| {
+            part.sums.retain(|(layer, _)| exists(*lineage, *layer));
+            !part.sums.is_empty()
+        });
+        self.kept_totals = self.totals.len();
     }
 
     /// The time until the next slice. `None`: no work is left.

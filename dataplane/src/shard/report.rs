@@ -53,11 +53,12 @@ impl Shard {
     /// The shard's latencies and counters, including the values of its stores, connections and replication.
     fn stats_now(&mut self, skips_volumes: bool) -> Stats {
         self.record_latencies();
-        let mut kept = self.stats.borrow_mut();
+        let kept = self.stats.borrow();
         let mut stats = kept.without_volumes();
         if !skips_volumes {
-            kept.volumes.retain(|volume| self.map.volumes.contains_key(&volume));
             stats.volumes = kept.volumes.clone();
+            // A request may have ended after the deletion of its volume.
+            stats.volumes.retain(|volume| self.map.volumes.contains_key(&volume));
         }
         drop(kept);
         let [ran_ns, waited_ns, runs] = os::thread_times();

@@ -498,6 +498,7 @@ impl Shard {
             self.replicate(|replication, stores, now, out| replication.on_map(&map, stores, now, out));
         }
         self.client.on_map(&map);
+        self.stats.borrow_mut().volumes.retain(|volume| map.volumes.contains_key(&volume));
         self.gateway.end_fenced();
         self.vhost.on_map(os::boottime_ns() < self.lease_until_ns.load(Ordering::Acquire));
         if self.reports_failures || !self.returned_stores.is_empty() {

@@ -202,6 +202,8 @@ impl VolumeClient {
     /// Takes a newer map.
     pub fn on_map(&self, map: &ClusterMap) {
         self.pending.on_map(map);
+        self.minimums.on_map(map);
+        self.moved.on_map(map);
         self.crowding.on_map(map, self.transport.now_ns());
         self.dirty.on_map(map, self.transport.node());
     }

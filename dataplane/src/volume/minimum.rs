@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use xsan_formats::ids::VolumeId;
+use xsan_formats::map::ClusterMap;
 
 use crate::hash::DeterministicMap;
 
@@ -52,6 +53,10 @@ impl Accounts {
 impl Minimums {
     pub fn new(all: Accounts) -> Self {
         Self { all, own: Rc::default() }
+    }
+
+    pub fn on_map(&self, map: &ClusterMap) {
+        self.own.borrow_mut().retain(|volume, _| map.volumes.contains_key(volume));
     }
 
     /// Counts an operation of a volume that was promised `iops_min` operations a second.

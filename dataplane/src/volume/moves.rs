@@ -56,10 +56,15 @@ impl MovedBlocks {
         Route { group: map.pools[&pool].group_of(lineage, index), lineage, direction }
     }
 
+    /// Forgets the moves that have ended or turned.
+    pub fn on_map(&self, map: &ClusterMap) {
+        self.0.borrow_mut().retain(|lineage, (of, _)| Some(*of) == direction(map, *lineage));
+    }
+
     /// Notes that a request on this route got the answer `Moved`. Returns whether the block has a new route now.
     pub fn add(&self, map: &ClusterMap, volume: &Volume, index: BlockIndex, route: Route) -> bool {
+        self.on_map(map);
         let mut lineages = self.0.borrow_mut();
-        lineages.retain(|lineage, (of, _)| Some(*of) == direction(map, *lineage));
         let is_current = route.lineage == volume.lineage && route.direction == direction(map, volume.lineage);
         let Some(direction) = route.direction.filter(|_| is_current) else { return false };
         lineages.entry(volume.lineage).or_insert_with(|| (direction, HashSet::new())).1.insert(index);

@@ -88,6 +88,7 @@ impl Host {
             }
             let is_solved = |store: &&ObjectStore| store.node != 0 && store.node != self.place.node;
             catalog.stores.iter().filter(is_solved).for_each(|store| self.problems.clear(&store.describe()));
+            self.problems.retain(|store| catalog.store(store).is_some());
             if changes.changed().await.is_err() {
                 return;
             }

@@ -27,6 +27,11 @@ impl Problems {
         self.lock().remove(object);
     }
 
+    /// Drops the problems of removed stores.
+    pub fn retain(&self, exists: impl Fn(u64) -> bool) {
+        self.lock().retain(|_, problem| problem.store == 0 || exists(problem.store));
+    }
+
     pub fn all(&self) -> Vec<MetaProblem> {
         self.lock().values().cloned().collect()
     }

@@ -249,6 +249,7 @@ impl Driver {
             if std::mem::replace(&mut version, catalog.version) != catalog.version {
                 service
                     .set_runs(catalog.processes.iter().map(|process| (process.node, process.run)).collect());
+                self.stats.retain(|bucket| catalog.bucket(bucket).is_some());
                 let newest = catalog.store(self.store).map_or(last_snapshot, |store| store.last_snapshot);
                 if std::mem::replace(&mut last_snapshot, newest) != newest {
                     self.volume.on_snapshot();

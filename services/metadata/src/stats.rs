@@ -56,6 +56,11 @@ impl Stats {
         xsan_protocol::latency::record(histogram, took_us, 1);
     }
 
+    /// Drops the counters of deleted buckets. Calls without a bucket count under the empty name.
+    pub fn retain(&self, exists: impl Fn(&str) -> bool) {
+        self.lock().buckets.retain(|name, _| name.is_empty() || exists(name));
+    }
+
     pub fn of(&self, store: ObjectStore) -> ServiceStats {
         let counters = self.lock();
         let named = |(name, calls): (&String, &CallStats)| CallStats { name: name.clone(), ..calls.clone() };

@@ -235,3 +235,19 @@ fn stored_bytes_follow_writes_and_trims_while_counting_pauses() {
         assert_eq!(part.stored.iter().map(|one| one.bytes).sum::<u64>(), (units.len() * UNIT_SIZE) as u64);
     }
 }
+
+#[test]
+fn counts_of_deleted_layers_end_without_a_request() {
+    let mut bench = Bench::new();
+    bench.write(0, 0, 0);
+    bench.ask();
+    bench.map.lineage_end = Lineage(u64::MAX);
+    bench.use_map();
+    for deleted in 1..1000 {
+        let key = BlockKey { lineage: Lineage(LINEAGE.0 + deleted), layer: Layer(0), index: BlockIndex(0) };
+        bench.usage.on_growth(GROUPS[0], key, 1);
+        bench.usage.forget_deleted(&bench.lineages);
+        assert!(bench.usage.totals.len() <= 2 && bench.usage.parts.len() <= 2);
+    }
+    assert_eq!(bench.ask().0, [(0, 1, 1)]);
+}

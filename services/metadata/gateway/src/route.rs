@@ -128,7 +128,10 @@ impl Router {
             self.link.catalog().processes.iter().filter_map(|process| self.peer(&process.address)).collect();
         let answers = join_all(peers.iter().map(|peer| timeout(LOCATE_WAIT, peer.locate(locate)))).await;
         if let Some(newest) = answers.into_iter().flatten().flatten().max_by_key(|known| known.appointment) {
-            lock(&self.hearsay).insert(object_store, newest);
+            let catalog = self.link.catalog();
+            let mut hearsay = lock(&self.hearsay);
+            hearsay.retain(|store, _| catalog.store(*store).is_some());
+            hearsay.insert(object_store, newest);
         }
     }
 
