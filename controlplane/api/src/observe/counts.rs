@@ -27,6 +27,10 @@ pub fn finding(Count { kind, used, max }: Count) -> Option<(String, String, &'st
         ),
         Counted::LayerNumbers => ("numbers for layers and opens", NUMBERS_REMEDY),
         Counted::VolumeNumbers => ("numbers for volumes and snapshots", NUMBERS_REMEDY),
+        Counted::PoolNumbers => (
+            "numbers for pools and homes",
+            "move homes less often; at the limit, volumes get no new home and use the common pools",
+        ),
     };
     let message = format!("the cluster has used {used} of its {max} {what}");
     (used * 100 >= max * WARNING_PERCENT).then(|| (format!("limit {}", kind.name()), message, remedy))

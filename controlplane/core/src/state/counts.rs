@@ -20,6 +20,8 @@ pub enum Counted {
     LayerNumbers,
     /// The numbers that volumes, snapshots and moves have taken. None returns.
     VolumeNumbers,
+    /// The numbers that pools and homes have taken. None returns.
+    PoolNumbers,
 }
 
 impl Counted {
@@ -30,17 +32,19 @@ impl Counted {
             Self::Layers => "layers",
             Self::LayerNumbers => "layer_numbers",
             Self::VolumeNumbers => "volume_numbers",
+            Self::PoolNumbers => "pool_numbers",
         }
     }
 }
 
 impl ClusterState {
-    pub fn counts(&self) -> [Count; 4] {
+    pub fn counts(&self) -> [Count; 5] {
         [
             (Counted::Volumes, self.map.volumes.len() as u64, self.volumes_max() as u64),
             (Counted::Layers, self.map.layers.len() as u64, self.layers_max() as u64),
             (Counted::LayerNumbers, self.map.layer_end.0.into(), u32::MAX.into()),
             (Counted::VolumeNumbers, self.next.volume.0.into(), u32::MAX.into()),
+            (Counted::PoolNumbers, self.next.pool.0.into(), super::homes::HOME_POOL_END.0.into()),
         ]
         .map(|(kind, used, max)| Count { kind, used, max })
     }

@@ -39,7 +39,7 @@ use super::{ClusterState, Departure, Touched};
 
 /// Ids of pools are never used again, and homes come and go with their guests.
 /// The ids from here on are left for common pools, without which no volume can be created.
-const HOME_POOL_END: PoolId = PoolId(60_000);
+pub(super) const HOME_POOL_END: PoolId = PoolId(60_000);
 /// With fewer groups of a pool, some stores of its home would be idle.
 const HOME_GROUPS_PER_STORE: usize = 8;
 
