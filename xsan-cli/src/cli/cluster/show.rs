@@ -68,7 +68,7 @@ pub fn cluster_status(status: &ClusterStatusReply) -> String {
             match status.saved_bytes {
                 0 => space(status.used_bytes, status.capacity_bytes),
                 saved => format!(
-                    "{}; compression saves {}",
+                    "{}; compression and packed snapshots save {}",
                     space(status.used_bytes, status.capacity_bytes),
                     Amount(saved)
                 ),

@@ -162,7 +162,12 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     let scope = if cold.is_empty() { "" } else { " of the hot data" };
     lines.extend(cold);
     let saved = status.saved_bytes.unwrap_or_default();
-    if volume.compression != 0 || saved > 0 {
+    if volume.compression == 0 && !volume.was_compressed && saved > 0 {
+        lines.push((
+            "Snapshots",
+            format!("packing saves {} in each replica, with those of its clones", Size(saved)),
+        ));
+    } else if volume.compression != 0 || saved > 0 {
         let saves = status.saved_bytes.map_or_else(String::new, |_| {
             format!(", saves {} in each replica{scope}, with snapshots and clones", Size(saved))
         });
