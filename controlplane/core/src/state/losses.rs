@@ -91,13 +91,14 @@ impl ClusterState {
         let hit = Vec::from_iter(self.map.volumes.values().filter(is_hit).map(|volume| volume.id));
         let salt = self.next_version().0.rotate_left(32);
         for id in hit.iter().filter(|id| self.map.volumes[id].snapshot_of.is_some()) {
-            let private = self.volumes.edit(*id);
+            let mut private = self.volumes.get(*id);
             // That of a file system's snapshot is only the mark of its schedule.
             *if private.content_id == 0 || is_internal(&self.map.volumes[id].name) {
                 &mut private.request
             } else {
                 &mut private.content_id
             } ^= salt;
+            self.volumes.insert(*id, private);
             touched.volumes.insert(*id);
         }
         hit
