@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId};
+use xsan_formats::ids::{Epoch, GroupId, Incarnation, MapVersion, NodeId, PoolId, Seq, ShardIndex, StoreId};
 use xsan_formats::searched::Searched;
 use xsan_formats::wire::header::Opcode;
 
@@ -429,6 +429,14 @@ impl Replication {
     /// The newest entry of a group that this node knows to be acknowledged, and the newest durable entry here.
     pub fn journal(&self, group: GroupId) -> Option<(Seq, Seq)> {
         self.groups.get(&group).map(|group| (group.replica().acked, group.replica().durable))
+    }
+
+    /// The epoch in which this node leads a group, and the newest entry that all its members have flushed.
+    pub fn flushed(&self, group: GroupId) -> Option<(Epoch, Seq)> {
+        match self.groups.get(&group)? {
+            Group::Primary(primary) => primary.flushed(),
+            Group::Follower(_) => None,
+        }
     }
 
     /// A group that has work for the next tick or call.

@@ -33,9 +33,9 @@ pub fn suits(bug: Mutation, plan: &Plan) -> bool {
     let is_busy = plan.think_ns <= 100 * US && plan.clients * plan.depth >= 4;
     let has_blackouts = |at| plan.blackout_at == at && plan.parts >= 3;
     match bug {
-        Mutation::FlushOfPrimaryOnly => needs_flushes && has_blackouts(BlackoutAt::DurableAnswer),
+        Mutation::FlushOfPrimaryOnly => needs_flushes && plan.watches_flushes(),
         Mutation::FlushCoversLaterWrites | Mutation::FlushServesLateComers => {
-            needs_flushes && is_busy && has_blackouts(BlackoutAt::DurableAnswer)
+            needs_flushes && is_busy && plan.watches_flushes()
         }
         Mutation::PromotedUnflushed => needs_flushes && plan.blackout_at == BlackoutAt::SoleMember,
         Mutation::RecordBeforeData | Mutation::CheckpointBeforeRecords => {

@@ -18,6 +18,7 @@ mod check;
 mod cold;
 mod control;
 mod faults;
+mod flushes;
 mod gateway;
 mod host;
 pub mod hunt;

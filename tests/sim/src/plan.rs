@@ -197,6 +197,11 @@ impl Plan {
             && !self.is_aged()
     }
 
+    /// Whether each flush of a group is compared with its members' devices. That takes time, and changes no run.
+    pub const fn watches_flushes(&self) -> bool {
+        matches!(self.blackout_at, BlackoutAt::DurableAnswer) && !self.every_write && self.cold.is_none()
+    }
+
     pub const fn is_aged(&self) -> bool {
         self.seed >= AGED_SEEDS.start && self.seed < AGED_SEEDS.end
     }

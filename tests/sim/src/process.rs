@@ -232,6 +232,7 @@ impl World {
         let process = self.hosts[host].process.insert(process);
         process.checks.after_turn(&process.driver);
         self.watch_store(host, has_written);
+        self.watch_flushes(host);
         self.watch_fill(host);
         if again {
             self.after(1, Event::Turn { host, generation });

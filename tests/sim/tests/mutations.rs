@@ -32,7 +32,8 @@ fn assert_found(mutations: &[Mutation], known: u64) {
 fn finds_bugs_in_writes_reads_and_flushes() {
     assert_found(&[Mutation::AckedByFastest, Mutation::UnackedRead, Mutation::PartialWriteUnlocked], 1);
     assert_found(&[Mutation::FlushAnsweredAtOnce, Mutation::ClaimUnnoticed], 4);
-    assert_found(&[Mutation::FuaForgotten], 4);
+    assert_found(&[Mutation::FuaForgotten, Mutation::FlushOfPrimaryOnly], 4);
+    assert_found(&[Mutation::FlushCoversLaterWrites, Mutation::FlushServesLateComers], 7);
     assert_found(&[Mutation::EarlierWritersUnnoticed], 63);
     assert_found(&[Mutation::DirtyForgotten], 3411);
     assert_found(&[Mutation::StableByPrimaryOnly], 3224);

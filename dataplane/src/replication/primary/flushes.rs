@@ -6,7 +6,7 @@
 //!
 //! Invariant: a flush is answered only after a round, or such an entry, that covers every entry acknowledged before it.
 
-use xsan_formats::ids::{NodeId, Seq};
+use xsan_formats::ids::{Epoch, NodeId, Seq};
 use xsan_formats::mutation::Mutation;
 use xsan_formats::wire::header::Opcode;
 
@@ -26,6 +26,10 @@ impl Primary {
             && context.has_lease()
             && !context.shared.has_failed(self.replica.store)
             && self.flushes.is_flushed(self.replica.last.seq)
+    }
+
+    pub fn flushed(&self) -> Option<(Epoch, Seq)> {
+        self.flushes.flushed().map(|seq| (self.epoch, seq))
     }
 
     /// Whether the entries that the members have confirmed in this epoch are on stable media without a flush.

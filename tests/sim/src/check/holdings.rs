@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use xsan_formats::ids::{BlockKey, GroupId, Seq, Version};
+use xsan_formats::ids::{BlockKey, Epoch, GroupId, Seq, Version};
 
 /// The name of a stub and of its fragments: block, unit, and the version of the write.
 pub type Name = (BlockKey, u8, Version);
@@ -24,6 +24,8 @@ pub struct Replica {
     /// Stubs that were replaced, each with the mark of that change.
     replaced: Vec<(Name, u64)>,
     pub applied: Seq,
+    /// The newest entry that this replica, as the primary of an epoch, counts as flushed by all members.
+    pub claim: Option<(Epoch, Seq)>,
     /// The newest entry that the device has written.
     written: Seq,
     /// The newest entry that the device has flushed.
@@ -72,8 +74,6 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use xsan_formats::ids::Epoch;
-
     use super::*;
 
     #[test]
