@@ -123,7 +123,10 @@ impl ClusterState {
             groups: self.map.groups.keys().copied().collect(),
             volumes: self.map.volumes.keys().copied().collect(),
             policies: self.policies.records().keys().copied().collect(),
-            lineages: self.lineages(),
+            lineages: match self.has_layer_records() {
+                true => self.map.moves.keys().copied().collect(),
+                false => self.lineages(),
+            },
             layers: self.map.layers.keys().copied().take_while(|_| self.has_layer_records()).collect(),
             settings: true,
             catalog: self.has_catalog(),

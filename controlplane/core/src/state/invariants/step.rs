@@ -100,6 +100,10 @@ fn is_published(before: &ClusterMap, after: &ClusterMap) -> bool {
 
 /// Loading builds all indexes from the records, so this also compares them.
 fn is_saved(before: &ClusterState, after: &ClusterState, touched: &Touched) -> bool {
+    // The installation of a Raft snapshot expects a record for each object.
+    if after.records(&after.all()).iter().any(|(_, record)| record.is_none()) {
+        return false;
+    }
     let written = before.records(&before.all()).into_iter().chain(after.records(touched));
     let mut disk = BTreeMap::new();
     disk.extend(written.map(|(key, record)| (key.encode(), record)));
