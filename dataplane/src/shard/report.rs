@@ -331,7 +331,7 @@ impl Devices {
             device: self.path.clone(),
             media: self.media.word().to_owned(),
             capacity_bytes: status.capacity_bytes,
-            used_bytes: status.scarcest_bytes,
+            used_bytes: status.shown_bytes,
             journal_bytes: status.journal_bytes,
             journal_used_bytes: status.journal_used_bytes,
             failed: status.failed,

@@ -60,8 +60,8 @@ pub struct StoreStatus {
     pub capacity_bytes: u64,
     /// Capacity in use, and capacity that the pages in the journal will need.
     pub used_bytes: u64,
-    /// The same for the scarcest resource: see `Store::space`.
-    pub scarcest_bytes: u64,
+    /// What operators see as used: the same, or the share of a scarcer resource once half of that is taken.
+    pub shown_bytes: u64,
     /// Capacity that packing saves.
     pub saved_bytes: u64,
     pub read_cache_bytes: u64,
@@ -104,10 +104,13 @@ pub struct UnitLocation {
 impl Store {
     pub fn status(&self) -> StoreStatus {
         let unit = UNIT_SIZE as u64;
+        let [capacity_bytes, used_bytes] =
+            [self.units.count(), self.index.used_units()].map(|units| u64::from(units) * unit);
+        let scarcest_bytes = self.scarcest_bytes();
         StoreStatus {
-            capacity_bytes: u64::from(self.units.count()) * unit,
-            used_bytes: u64::from(self.index.used_units()) * unit,
-            scarcest_bytes: self.scarcest_bytes(),
+            capacity_bytes,
+            used_bytes,
+            shown_bytes: if 2 * scarcest_bytes >= capacity_bytes { scarcest_bytes } else { used_bytes },
             saved_bytes: self.index.saved_units() * unit,
             read_cache_bytes: self.read_cache.bytes().0,
             read_cache_used_bytes: self.read_cache.bytes().1,
