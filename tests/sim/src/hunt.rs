@@ -48,8 +48,10 @@ pub fn suits(bug: Mutation, plan: &Plan) -> bool {
         Mutation::OldEpochFollowed => weights.takeover > 0,
         Mutation::FencedWriterKept => weights.reopen >= 100 || plan.seed >= PATH_SEEDS.start,
         Mutation::RemovedMemberServes => weights.drop_member > 0,
-        Mutation::WhiteoutDropped | Mutation::FrozenWritten | Mutation::FrozenLayerUnshared => {
-            weights.snapshot >= 300
+        Mutation::WhiteoutDropped | Mutation::FrozenLayerUnshared => weights.snapshot >= 300,
+        Mutation::FrozenWritten => {
+            let has_several_groups = plan.blocks >= 2 && plan.group_count >= 2;
+            weights.snapshot > 0 && weights.late_maps > 0 && has_several_groups && plan.think_ns <= 2 * MS
         }
         Mutation::CopyUnlocked => {
             weights.snapshot >= 300 && plan.level_of_data_plane(MapVersion(0)) < FeatureLevel::HIGHEST

@@ -18,8 +18,8 @@ use xsan_dataplane::volume::Route;
 use xsan_dataplane::volume::pending::Answer;
 use xsan_formats::cold::COLD_AFTER_MS;
 use xsan_formats::error::{Code, Retry};
-use xsan_formats::ids::{BlockKey, GroupId, VolumeHandle, VolumeId};
-use xsan_formats::map::{ClusterMap, Durability, Group, MoveStage, Pool, Room, Volume};
+use xsan_formats::ids::{BlockKey, GroupId, Lineage, VolumeHandle, VolumeId};
+use xsan_formats::map::{ClusterMap, Durability, Group, Move, MoveStage, Pool, Room, Volume};
 use xsan_formats::policy::{Locality, Media, Priority, Spread};
 use xsan_formats::proto::PolicyChange;
 use xsan_formats::proto::command::{CancelMove, ChangeGroupCount};
@@ -274,6 +274,9 @@ impl World {
         if let Some(id) = before.map().volumes.values().find(has_left).map(|one| one.id) {
             self.count(if id == VOLUME { "volume left its family" } else { "clone left its family" });
         }
+        if let Command::AdvanceMove(advance) = command {
+            self.check_stage_is_known(before.map(), Lineage(advance.lineage));
+        }
         match command {
             Command::AdvanceMove(advance) if advance.stage == MoveStage::Copying as u32 => {
                 self.count("volume moved to another pool")
@@ -289,6 +292,23 @@ impl World {
             Command::MoveToSuccessors(_) => self.count("move to a successor began"),
             Command::RemovePool(_) => self.count("pool removed"),
             _ => {}
+        }
+    }
+
+    /// A stage that only informs may end once no data process with a lease acts on an older map.
+    fn check_stage_is_known(&mut self, before: &ClusterMap, lineage: Lineage) {
+        let has_ended = |one: &&Move| self.control.state.map().moves.get(&lineage) != Some(*one);
+        let informs = |one: &&Move| matches!(one.stage, MoveStage::Announced | MoveStage::Done);
+        let Some(ended) = before.moves.get(&lineage).filter(has_ended).filter(informs) else { return };
+        for host in &self.hosts {
+            let Some(process) = &host.process else { continue };
+            let has_lease = host.clock(self.now).0 < process.lease_until;
+            if has_lease && !process.map.groups.is_empty() && process.map.version < ended.since {
+                let (stage, node) = (ended.stage, host.node);
+                self.ledger
+                    .violation
+                    .get_or_insert(format!("the stage {stage:?} ends before node {node} knows it"));
+            }
         }
     }
 
