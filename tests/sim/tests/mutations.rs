@@ -49,8 +49,11 @@ fn finds_bugs_in_failovers_and_resyncs() {
 #[test]
 fn finds_bugs_in_snapshots_and_layers() {
     assert_found(&[Mutation::SharedUnitWritten, Mutation::ParentRevealed], 18);
-    assert_found(&[Mutation::LayerDroppedEarly, Mutation::NeededUnitFreed], 19);
-    assert_found(&[Mutation::FreezeUnconfirmed], 57);
+    assert_found(&[Mutation::LayerDroppedEarly], 19);
+    assert_found(&[Mutation::NeededUnitFreed], 62);
+    assert_found(&[Mutation::FreezeUnconfirmed], 64);
+    assert_found(&[Mutation::WhiteoutDropped], 74);
+    assert_found(&[Mutation::FrozenWritten], 1220);
 }
 
 #[test]
@@ -86,17 +89,17 @@ fn finds_a_disk_that_returns_to_its_old_members() {
 
 #[test]
 fn finds_bugs_in_cold_data() {
-    assert_found(&[Mutation::StubUnanswered], 3_000_000);
+    assert_found(&[Mutation::StubUnanswered, Mutation::StubAfterWrite], 3_000_000);
     assert_found(&[Mutation::CooledUnstable, Mutation::DroppedUnstable], 3_000_001);
-    assert_found(&[Mutation::StubAfterWrite], 3_000_002);
     assert_found(&[Mutation::OlderFragmentTaken], 3_000_008);
-    assert_found(&[Mutation::StubAcrossKeepers], 3_000_301);
+    assert_found(&[Mutation::StubAcrossKeepers], 3_000_095);
 }
 
 #[test]
 fn finds_bugs_in_moves() {
     assert_found(&[Mutation::MoveFillIgnored], 77);
-    assert_found(&[Mutation::MoveTurnedUncleared], 798);
+    assert_found(&[Mutation::MoveTurnedUncleared], 997);
+    assert_found(&[Mutation::MoveUnconfirmed], 15);
 }
 
 #[test]
