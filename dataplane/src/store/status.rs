@@ -60,7 +60,7 @@ pub struct StoreStatus {
     pub capacity_bytes: u64,
     /// Capacity in use, and capacity that the pages in the journal will need.
     pub used_bytes: u64,
-    /// What operators see as used: the same, or the share of a scarcer resource once half of that is taken.
+    /// Operators see this as used: the same, or the share of a scarcer resource once half of that is taken.
     pub shown_bytes: u64,
     /// Capacity that packing saves.
     pub saved_bytes: u64,
