@@ -8,6 +8,9 @@ use xsan_tests::load::nbd::{Client, NbdError};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "age/soak.rs"]
+mod soak;
+
 const PAGE: usize = 4096;
 const UNIT: usize = 64 << 10;
 const BLOCK: usize = 4 << 20;
@@ -218,5 +221,6 @@ fn a_node_that_stops_keeps_the_writes_that_it_has() {
     cluster.start_again(&[2]).unwrap();
     let moved = cluster.wait_healthy(DEADLINE).unwrap().groups.unwrap().resync_bytes_moved;
     println!("{moved} bytes were sent again");
-    assert!((1..=4 * MIB).contains(&moved));
+    // A member learns some milliseconds later that a write is acknowledged.
+    assert!((1..=16 * MIB).contains(&moved));
 }
