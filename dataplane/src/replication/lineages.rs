@@ -352,7 +352,7 @@ impl LineageState {
         Self { is_used: !family.is_empty(), tree, tokens }
     }
 
-    /// Notes what follows from a state that was built again.
+    /// Notes the searches that a rebuilt state needs.
     fn compare(
         &self,
         old: &Self,
