@@ -6,6 +6,7 @@ use xsan_formats::ids::{BlockKey, GroupId, Version};
 use xsan_formats::units::{PAGE_SIZE, UNIT_SIZE, UNITS_PER_BLOCK};
 
 use super::engine::Store;
+use super::index::Place;
 use super::room::Reserve;
 
 /// Counters since the store was opened.
@@ -184,6 +185,14 @@ impl Store {
     /// Grows with every change of `space`.
     pub fn space_changes(&self) -> u64 {
         self.index.usage_changes()
+    }
+
+    /// Returns the offset of a page on the journal's device, while the page waits for destage.
+    pub fn locate_in_journal(&self, group: GroupId, key: BlockKey, page: u16) -> Option<u64> {
+        match self.index.place(group, key, page) {
+            Place::Journal { position, .. } => Some(self.layout.journal_offset(position)),
+            _ => None,
+        }
     }
 
     /// Returns the locations of a block's units, for diagnosis. The list is empty when nothing is stored.

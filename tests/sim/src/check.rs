@@ -18,6 +18,7 @@ use xsan_formats::units::{PAGE_SIZE, PageRange, SECTOR_SIZE, UNITS_PER_BLOCK};
 
 use crate::host::Host;
 
+pub mod frames;
 pub mod holdings;
 mod snapshots;
 pub mod stripes;

@@ -336,7 +336,7 @@ impl World {
         let options = Options {
             now_ns: this.clock(self.now).0,
             cycle_pages: self.plan.cycle_pages(host),
-            payloads: Some(this.payloads),
+            payloads: self.plan.keeps_payloads().then_some(this.payloads),
             is_rotational: packs && host.is_multiple_of(2),
             discards: packs && host % 2 == 1,
             loads: packs.then_some(this.loads),

@@ -43,7 +43,7 @@ pub fn suits(bug: Mutation, plan: &Plan) -> bool {
             destages && (has_blackouts(BlackoutAt::Destage) || has_blackouts(BlackoutAt::Checkpoint))
         }
         Mutation::StaleBatchReplayed => plan.parts >= 5 && weights.damage == 0,
-        Mutation::DamageLeft => weights.damage > 0 && plan.fault_interval_ns <= 150 * MS,
+        Mutation::DamageLeft => !plan.keeps_payloads(),
         Mutation::PushUnlocked => is_busy && plan.blocks <= 6 && plan.part_ns >= 100 * MS,
         Mutation::OldEpochFollowed => weights.takeover > 0,
         Mutation::FencedWriterKept => weights.reopen >= 100 || plan.seed >= PATH_SEEDS.start,

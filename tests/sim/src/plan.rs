@@ -265,6 +265,11 @@ impl Plan {
         self.device_bytes == DEVICE_BYTES_FULL && !self.tight && self.crowded.is_none()
     }
 
+    /// Whether stores have memory for payloads. Without it, destage reads the journal and meets its damage.
+    pub fn keeps_payloads(&self) -> bool {
+        self.weights.damage == 0 || self.seed % 7 < 5
+    }
+
     /// Whether a store may refuse data.
     pub const fn is_short_of_space(&self) -> bool {
         self.device_bytes == DEVICE_BYTES_FULL

@@ -23,6 +23,7 @@ use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, PoolId, ShardI
 use xsan_formats::map::{ClusterMap, Durability, Pool};
 use xsan_formats::wire::header::Opcode;
 
+use crate::check::frames::SentFrames;
 use crate::links::host_of;
 use crate::network::{ConnectionId, DIAL_WAIT_FIRST};
 use crate::world::{Event, World};
@@ -35,6 +36,7 @@ pub struct Process {
     pub incarnation: Incarnation,
     pub driver: Driver,
     checks: InvariantChecks,
+    sent: SentFrames,
     /// The store counts as not open yet, so only the gateway serves.
     pub opens_store: bool,
     pub map: Arc<ClusterMap>,
@@ -151,6 +153,7 @@ impl Process {
             incarnation,
             driver,
             checks: InvariantChecks::default(),
+            sent: SentFrames::default(),
             opens_store: false,
             map: Arc::default(),
             lease_until: 0,
@@ -452,6 +455,9 @@ impl World {
                     let group = process.map.groups.get(&frame.header.group);
                     if group.and_then(|group| group.member(to)).is_none() {
                         continue;
+                    }
+                    if let Err(violation) = process.sent.on_sent(to, &frame) {
+                        self.ledger.violation = Some(format!("host {host}: {violation}"));
                     }
                     let answers = xsan_dataplane::shard::is_answer(frame.header.opcode);
                     let table = if answers { &process.accepted } else { &process.dialled };

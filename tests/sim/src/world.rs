@@ -464,6 +464,7 @@ impl World {
         self.check_destage()?;
         self.check_writes_accepted()?;
         self.write_everything()?;
+        self.rot_journalled_page();
         self.check_destage()?;
         self.check_scrubs()?;
         self.read_everything()?;

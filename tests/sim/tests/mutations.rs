@@ -44,6 +44,13 @@ fn finds_bugs_in_writes_reads_and_flushes() {
 fn finds_bugs_in_failovers_and_resyncs() {
     assert_found(&[Mutation::SettledAtOnce], 2);
     assert_found(&[Mutation::KeptWithoutBound], 18);
+    assert_found(&[Mutation::OldEpochFollowed], 36);
+    assert_found(&[Mutation::PushUnlocked], 54);
+}
+
+#[test]
+fn finds_damage_that_stays_in_a_journal() {
+    assert_found(&[Mutation::DamageLeft], 41);
 }
 
 #[test]

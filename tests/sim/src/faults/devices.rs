@@ -56,15 +56,7 @@ impl World {
     /// Damages data of the run's one damaged host.
     /// The damage is a flipped bit, an unreadable page, lost writes or misdirected writes.
     pub fn fault_damage(&mut self, _: usize, _: usize) {
-        let host = (self.plan.seed % self.plan.nodes as u64) as usize;
-        // With fewer replicas the damaged page could be the only copy.
-        let map = self.control.state.map();
-        let is_complete =
-            map.groups.values().all(|group| group.acting().count() >= usize::from(self.plan.replica_count));
-        if !is_complete || self.hosts[host].process.is_none() {
-            return;
-        }
-        self.hosts[host].damage_allowed = true;
+        let Some(host) = self.allow_damage() else { return };
         let role = self.random_role(host);
         let device = self.hosts[host].device(role).clone();
         let Some(offset) = device.some_page(&mut self.random) else { return };
@@ -86,6 +78,36 @@ impl World {
             }
             3 => self.rot_client_page(host),
             _ => self.flip_bit(host, role, offset),
+        }
+    }
+
+    /// Returns the run's one damaged host, unless a damaged page could be the only copy now.
+    fn allow_damage(&mut self) -> Option<usize> {
+        let host = (self.plan.seed % self.plan.nodes as u64) as usize;
+        let map = self.control.state.map();
+        let is_complete =
+            map.groups.values().all(|group| group.acting().count() >= usize::from(self.plan.replica_count));
+        let is_allowed = is_complete && self.hosts[host].process.is_some();
+        self.hosts[host].damage_allowed |= is_allowed;
+        is_allowed.then_some(host)
+    }
+
+    /// Flips a bit in a page that `write_everything` has left in a journal. Only destage reads it next.
+    pub fn rot_journalled_page(&mut self) {
+        let Some(host) = (self.plan.weights.damage > 0).then(|| self.allow_damage()).flatten() else {
+            return;
+        };
+        let places = Vec::from_iter((0..self.plan.blocks).map(|block| self.place_of(key(block))));
+        let stores = self.hosts[host].process.iter().flat_map(|process| process.driver.stores());
+        let found = stores
+            .flat_map(|store| {
+                places.iter().filter_map(|(group, key)| store.locate_in_journal(*group, *key, 1))
+            })
+            .last();
+        if let Some(offset) = found {
+            let role =
+                if self.hosts[host].cache.is_some() { DeviceRole::Cache } else { DeviceRole::Capacity };
+            self.flip_bit(host, role, offset);
         }
     }
 
