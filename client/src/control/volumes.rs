@@ -51,9 +51,12 @@ impl ControlClient {
         const PAGE_SIZE: u32 = 8192;
         let (mut request, mut all) =
             (proto::ListSnapshotsRequest { page_size: PAGE_SIZE, ..request }, Vec::new());
+        let mut seen = std::collections::HashSet::new();
         loop {
             let reply = self.call::<calls::ListSnapshots>(request.clone()).await?;
-            all.extend(reply.snapshots);
+            // A node of an earlier release answers a later page with the whole list.
+            let id = |status: &proto::SnapshotStatus| status.snapshot.as_ref().map(|snapshot| snapshot.id);
+            all.extend(reply.snapshots.into_iter().filter(|status| seen.insert(id(status))));
             if reply.next_page <= request.page {
                 return Ok(all);
             }

@@ -234,7 +234,11 @@ impl Shard {
                 layer: layer.0,
                 cold: location.version.is_cold(),
                 compression: location.packing.unwrap_or_default().codec.to_message(),
-                packed_pages: location.packing.unwrap_or_default().pages.into(),
+                packed_pages: location
+                    .packing
+                    .filter(|one| !one.is_interleaved())
+                    .map_or(0, |one| one.pages.into()),
+                rotation: location.packing.filter(|one| one.is_interleaved()).map(|one| one.first.into()),
             }
         };
         let open = self.driver.store(store)?;

@@ -408,4 +408,8 @@ pub trait StoreView {
     fn wants_room(&self, _group: GroupId, _key: BlockKey, _pages: PageRange) -> bool {
         true
     }
+    /// Whether such a write needs no capacity here, but its unit may be interleaved at another member.
+    fn may_grow_elsewhere(&self, _group: GroupId, _key: BlockKey, _pages: PageRange) -> bool {
+        false
+    }
 }

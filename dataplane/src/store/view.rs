@@ -122,6 +122,12 @@ impl StoreView for Store {
     }
 
     fn wants_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
+        self.policies.may_be_packed(key.lineage)
+            || !self.index.space_needed(group, key, pages).is_none()
+            || self.may_grow_elsewhere(group, key, pages)
+    }
+
+    fn may_grow_elsewhere(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {
         // Each store packs by itself. So a unit that is plain here may need fresh capacity at another member.
         let may_be_interleaved = |unit| {
             let state = self.index.get(group, key).and_then(|block| block.unit(unit));
@@ -130,9 +136,9 @@ impl StoreView for Store {
                 state.version().is_partial() || state.present | state.journalled != u16::MAX
             })
         };
-        self.policies.may_be_packed(key.lineage)
-            || !self.index.space_needed(group, key, pages).is_none()
-            || self.policies.interleaves(key) && pages.units().any(may_be_interleaved)
+        self.policies.interleaves(key)
+            && pages.units().any(may_be_interleaved)
+            && self.index.space_needed(group, key, pages).is_none()
     }
 
     fn has_room(&self, group: GroupId, key: BlockKey, pages: PageRange) -> bool {

@@ -137,6 +137,7 @@ pub fn location(block: &Block, reply: &LocateBlockReply) -> Value {
                 "device_offset": unit.device_offset,
                 "compression": xsan_client::view::policy::compression(unit.compression),
                 "packed_pages": unit.packed_pages,
+                "rotation": unit.rotation,
                 "journalled_pages": unit.journalled_pages,
             })
         });

@@ -369,6 +369,9 @@ fn unit_cell(unit: Option<&UnitLocation>, replica: &BlockReplica, top: u32) -> S
         Some(unit) => format!("{place}, {} pages of {}", unit.packed_pages, compression(unit.compression)),
         None => place,
     };
+    let rotation = unit.and_then(|unit| unit.rotation);
+    let place = place
+        + &rotation.map(|by| format!(", interleaved, rotated by {}", count(by, "page"))).unwrap_or_default();
     match unit {
         Some(unit) if unit.layer != top => format!("{place}, layer {}", unit.layer),
         _ => place,

@@ -294,6 +294,9 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         merge_backlog: survey
             .answers
             .values()
+            .filter(|answer| {
+                FeatureLevel::from_message(answer.status.feature_level) >= FeatureLevel::JOINT_MERGES
+            })
             .filter_map(|answer| Some(answer.status.data.as_ref()?.merge_backlog))
             .min()
             .unwrap_or(0),

@@ -18,12 +18,19 @@ use crate::state::command::{Command, DropLayer, DropLayers};
 const DROPS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
-pub struct Merges(map::Merges);
+pub struct Merges {
+    known: map::Merges,
+    level: FeatureLevel,
+}
 
 impl Merges {
     /// Notes the merges that a move has paused. Below level `JOINT_MERGES`, no report names them.
     pub fn follow(&mut self, state: &ClusterState) {
-        self.0.update(state.map());
+        // A search under a map of an earlier level says nothing about single layers.
+        if std::mem::replace(&mut self.level, state.feature_level()) != self.level {
+            self.known = map::Merges::default();
+        }
+        self.known.update(state.map());
     }
 
     /// Returns the command that drops empty layers, if there are any.
@@ -36,7 +43,7 @@ impl Merges {
     ) -> Option<Command> {
         self.follow(state);
         let (is_joint, mut pools) = (state.feature_level() >= FeatureLevel::JOINT_MERGES, BTreeMap::new());
-        let mut empty = self.0.running().filter(|&(lineage, layer, since)| {
+        let mut empty = self.known.running().filter(|&(lineage, layer, since)| {
             let Some(volume) = state.map().volumes.of_lineage(lineage).next() else { return false };
             let primaries = pools.entry(volume.pool).or_insert_with(|| Primaries::of(state, volume.pool));
             let searched = |node| searched(node, lineage, is_joint.then_some(layer));

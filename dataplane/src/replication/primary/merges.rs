@@ -197,7 +197,7 @@ impl Primary {
             if least == Room::Scarce && !context.may_borrow_now() {
                 return Err(Code::Busy);
             }
-        } else if !is_empty && self.interleaves_again(context, merge) {
+        } else if !is_empty && (self.interleaves_again(context, merge) || self.fits_here(context, merge)) {
             let least =
                 self.least_room(context).filter(|_| !self.is_packing_behind(context)).ok_or(Code::Busy)?;
             match least {
@@ -223,13 +223,21 @@ impl Primary {
             && context.stores.view(self.replica.store).interleaves(to)
     }
 
+    /// Whether the merge needs no room in this store, and at most one unit in a store that has interleaved its target.
+    fn fits_here(&self, context: &Context<'_>, Merge { key, unit, into, .. }: Merge) -> bool {
+        let (view, to) = (context.stores.view(self.replica.store), BlockKey { layer: into, ..key });
+        into != key.layer && view.may_grow_elsewhere(self.id, to, PageRange::of_unit(unit))
+    }
+
     /// Whether the merge may use the reserve of a store that is full for clients.
     ///
     /// In a lineage with packed units, only a completion frees the unit below. It stays as large, or is packed again.
     /// Two partial units become one, which is interleaved again and may be too large to share its place.
     fn may_borrow(&self, context: &Context<'_>, merge @ Merge { key, unit, into, is_needed }: Merge) -> bool {
         let view = context.stores.view(self.replica.store);
-        if self.interleaves_again(context, merge) {
+        if self.fits_here(context, merge) {
+            return true;
+        } else if self.interleaves_again(context, merge) {
             let [upper, lower] = [key, BlockKey { layer: into, ..key }]
                 .map(|key| self.replica.unit_version(context, key, unit));
             return lower != Version::ZERO && merges_without_growth(upper, lower);

@@ -88,6 +88,17 @@ fn one_command_drops_a_whole_run_and_a_stuck_layer_delays_no_other() {
     assert!(state.apply(&both).1.is_empty(), "a repeated command");
 }
 
+/// Such a report names only the layer that merges at its time. So a paused one was dropped with its data.
+#[test]
+fn searches_from_before_level_7_drop_no_layer_after_it() {
+    let (before, mut merges) = (state(FeatureLevel::GUARDS, &["c"]), Merges::default());
+    assert_eq!(merges.decide(&before, |_, _, _| None), None);
+    let mut after = sample::at_level(&before, FeatureLevel::HIGHEST);
+    sample::add_home_volume(&mut after, "other", 3);
+    assert_eq!(merges.decide(&after, |_, _, _| Some(before.version())), None);
+    assert!(merges.decide(&after, |_, _, _| Some(after.version())).is_some());
+}
+
 #[test]
 fn layers_that_something_starts_at_stay() {
     let state = |kept| state(FeatureLevel::HIGHEST, kept);
