@@ -64,6 +64,9 @@ pub const TASK_SILENT_MAX: Duration = Duration::from_secs(30);
 pub const TASK_DOUBT_AFTER: Duration = Duration::from_secs(6);
 /// A pool without volumes is removed after this time. A volume that is created again meanwhile needs no new groups.
 pub const POOL_UNUSED_MAX: Duration = Duration::from_secs(15);
+/// Once half of the numbers for pools are taken, one unused home is removed in this time. The others serve the next
+/// volumes of their nodes. So the second half lasts for 80 years.
+pub const SCARCE_HOME_UNUSED_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Default time for which writers must stay elsewhere before their home follows. A move copies all data.
 pub const HOME_DELAY: Duration = Duration::from_secs(3600);
 /// Shortest and longest delay that an operator may set.

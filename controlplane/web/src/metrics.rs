@@ -121,9 +121,14 @@ async fn collect(context: &Context) -> String {
             cluster.merge_backlog,
         );
         for count in state.counts() {
-            let labels = &[("limit", count.kind.name())];
-            all.gauge("limit_used", "The use of something that the cluster limits", labels, count.used);
-            all.gauge("limit_max", "The limit for it", labels, count.max);
+            let labels = &[("limit", count.name)];
+            all.gauge(
+                "limit_used",
+                "The use of something that the cluster limits",
+                labels,
+                count.used as u64,
+            );
+            all.gauge("limit_max", "The limit for it", labels, count.max as u64);
         }
     }
     all.encode(labels(context))

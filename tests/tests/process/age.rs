@@ -1,13 +1,19 @@
 //! A cluster in its second year: many snapshots of small changes, which come and go.
 
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::{Client, NbdError};
 use xsan_tests::support::random::Random;
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "age/counters.rs"]
+mod counters;
 #[path = "age/soak.rs"]
 mod soak;
 
@@ -179,6 +185,29 @@ fn deleted_snapshots_of_several_clones_free_space_in_full_stores() {
     }
 }
 
+/// A unit with holes counted as one that another replica may have interleaved. So its merge waited for room.
+#[test]
+fn deleted_snapshots_of_a_thin_volume_free_space_in_full_stores() {
+    let cluster = Cluster::start_small(3).unwrap();
+    cluster.create_volume("thin", "4MiB", 3).unwrap();
+    let (mut client, mut content) = (cluster.connect(0, "thin").unwrap(), vec![0; BLOCK]);
+    for number in 0..3 {
+        cluster.control().take_snapshot(&format!("thin@{number}")).unwrap();
+        for at in (number * PAGE..BLOCK).step_by(UNIT) {
+            content[at..at + PAGE].fill(1 + number as u8);
+            client.write(at as u64, &content[at..at + PAGE]).unwrap();
+        }
+    }
+    cluster.create_volume("other", "1GiB", 3).unwrap();
+    let mut other = cluster.connect(0, "other").unwrap();
+    assert!((0..1 << 30).step_by(UNIT).any(|at| !is_taken(other.write(at, &[1; UNIT]))));
+    cluster.wait_destaged().unwrap();
+    let layers = cluster.control().map().unwrap().layers.len();
+    cluster.run("snapshot delete --yes thin@1").unwrap();
+    wait_for_layers(&cluster, layers - 1);
+    assert!(cluster.content(1, "thin", BLOCK).unwrap() == content);
+}
+
 /// A family merged one layer at a time, so 931 deleted layers waited after a minute.
 #[test]
 fn merges_keep_up_with_the_schedules_of_many_clones() {
@@ -223,4 +252,52 @@ fn a_node_that_stops_keeps_the_writes_that_it_has() {
     println!("{moved} bytes were sent again");
     // A member learns some milliseconds later that a write is acknowledged.
     assert!((1..=16 * MIB).contains(&moved));
+}
+
+/// Makes synced files of one size from 16 threads, until each of them is refused. Returns all, also incomplete ones.
+fn fill_with_files(mount: &Mount, size: usize) -> Vec<PathBuf> {
+    let fill = |thread: u64| {
+        let (mut content, mut paths) = (vec![0; size], Vec::new());
+        Random::new(thread).fill(&mut content);
+        loop {
+            let path = mount.path(&format!("{size}-{thread}-{}", paths.len()));
+            let file = File::create(&path).inspect(|_| paths.push(path));
+            if let Err(error) =
+                file.and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))
+            {
+                assert_eq!(error.raw_os_error(), Some(libc::ENOSPC));
+                return paths;
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..16).map(|thread| scope.spawn(move || fill(thread))));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// The smallest of these files lie in the database of the file system.
+#[test]
+fn a_cluster_that_files_have_filled_takes_writes_after_their_deletion() {
+    let cluster = start(1);
+    cluster.create_volume("ballast", "128MiB", 1).unwrap();
+    cluster.run("policy create one --replica-count 1").unwrap();
+    cluster.run("fs create home --policy one").unwrap();
+    cluster.fill(0, "ballast", 96 << 20, 1).unwrap();
+    let mount = Mount::start(&cluster, 0, "home").unwrap();
+    for size in [4000, 12 << 10, 3 << 20] {
+        let paths = fill_with_files(&mount, size);
+        paths.iter().for_each(|path| fs::remove_file(path).unwrap());
+        let (path, mut content) = (mount.path("large"), vec![0; paths.len() * size / 3]);
+        Random::new(1).fill(&mut content);
+        until("room for a third of the deleted bytes", DEADLINE, || {
+            let written =
+                File::create(&path).and_then(|mut file| file.write_all(&content).and(file.sync_all()));
+            Ok(written.map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+        })
+        .unwrap();
+        assert!(fs::read(&path).unwrap() == content);
+        fs::remove_file(&path).unwrap();
+        println!("{} files of {size} bytes", paths.len());
+    }
 }

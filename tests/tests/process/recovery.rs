@@ -341,7 +341,7 @@ fn two_survivors_that_were_recovered_separately_report_each_other() {
 }
 
 /// Deletes all of the data directories but the devices, which these nodes keep there.
-fn lose_directories(cluster: &mut Cluster) {
+pub fn lose_directories(cluster: &mut Cluster) {
     kill(cluster, &[0, 1, 2]);
     for node in cluster.nodes() {
         let aside = cluster.directory().join("device");
@@ -352,7 +352,7 @@ fn lose_directories(cluster: &mut Cluster) {
     }
 }
 
-fn begin_restore(cluster: &mut Cluster, index: usize, backup: &Path) {
+pub fn begin_restore(cluster: &mut Cluster, index: usize, backup: &Path) {
     let node = cluster.node_mut(index);
     node.start(node.restore_command(backup)).unwrap();
 }

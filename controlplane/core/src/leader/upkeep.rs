@@ -10,10 +10,10 @@ use xsan_formats::proto::TaskEnding;
 use xsan_formats::proto::command::{EndErasure, EndTask, RemovePool, RestoreMinimum};
 
 use super::merges::is_searched;
-use crate::state::ClusterState;
 use crate::state::command::Command;
+use crate::state::{ClusterState, Departure};
 use crate::time::BootTime;
-use crate::timing::{POOL_UNUSED_MAX, TASK_SILENT_MAX};
+use crate::timing::{POOL_UNUSED_MAX, SCARCE_HOME_UNUSED_MAX, TASK_SILENT_MAX};
 
 /// Interval of the search for unused pools, which visits all volumes.
 const POOLS_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,6 +29,8 @@ pub struct Upkeep {
     /// Since when each unused pool is known to be unused.
     unused: BTreeMap<PoolId, BootTime>,
     pools_checked: BootTime,
+    /// The last removal of a home while numbers for pools were scarce.
+    home_removed: BootTime,
 }
 
 impl Upkeep {
@@ -92,7 +94,52 @@ impl Upkeep {
         self.pools_checked = now;
         let since = |pool| (pool, self.unused.get(&pool).copied().unwrap_or(now));
         self.unused = state.unused_pools().into_iter().map(since).collect();
-        let (pool, _) = self.unused.iter().find(|(_, since)| now.since(**since) >= POOL_UNUSED_MAX)?;
+        let is_spared = |pool: &PoolId| {
+            let home = state.map().pools[pool].home.filter(|home| state.map().nodes.contains_key(home));
+            let may_return = home.is_some_and(|home| state.nodes().departure(home) == Departure::Stays);
+            may_return && state.are_pool_numbers_scarce()
+        };
+        let is_due = |pool, since| match is_spared(pool) {
+            true => now.since(self.home_removed.max(since)) >= SCARCE_HOME_UNUSED_MAX,
+            false => now.since(since) >= POOL_UNUSED_MAX,
+        };
+        let (pool, _) = self.unused.iter().find(|(pool, since)| is_due(pool, **since))?;
+        if is_spared(pool) {
+            self.home_removed = now;
+        }
         Some(Command::RemovePool(RemovePool { pool: pool.0.into() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xsan_formats::proto::command::DeleteVolume;
+
+    use super::*;
+    use crate::sample;
+
+    /// A host that made and deleted a guest each minute used up the numbers in six weeks.
+    #[test]
+    fn homes_take_one_number_a_day_once_half_are_taken() {
+        let taken_in_three_days = |first: u32| {
+            let mut image = sample::state(3, 3).image();
+            image.head.as_mut().expect("an image has a head").next_pool = first;
+            let mut state = ClusterState::from_image(image).expect("the image is valid");
+            let (mut upkeep, mut now) = (Upkeep::default(), BootTime(1));
+            for hour in 0..72 {
+                sample::add_home_volume(&mut state, "guest", 3);
+                sample::open(&mut state, "guest", 1 + hour % 2);
+                sample::close(&mut state, "guest", 1 + hour % 2);
+                let volume = state.map().volume_named("guest").expect("it was made").id.0;
+                state.apply(&Command::DeleteVolume(DeleteVolume { volume }));
+                for _ in 0..2 {
+                    now = now + Duration::from_secs(1800);
+                    upkeep.decide(now, &state, |_, _| None).map(|command| state.apply(&command));
+                }
+            }
+            u32::from(state.map().pool_end.0) - first
+        };
+        assert_eq!(taken_in_three_days(100), 72);
+        assert!((2..=5).contains(&taken_in_three_days(30_000)));
     }
 }

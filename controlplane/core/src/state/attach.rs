@@ -164,7 +164,7 @@ impl ClusterState {
             _ if is_attached => None,
             Some(_) => Some(known.handle.as_token()),
             None => {
-                self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+                self.check_numbers_left()?;
                 Some(FencingToken::from_counter(self.new_layer()))
             }
         };
@@ -266,7 +266,7 @@ impl ClusterState {
         if !is_exclusive && !owner.is_empty() {
             return Err(StateError::NotExclusive { name: known.name.clone() });
         }
-        self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.check_numbers_left()?;
         let is_taken = is_exclusive && (known.owner != owner || owner.is_empty());
         if is_taken {
             for host in Vec::from_iter(known.exports().iter().map(|export| export.host)) {

@@ -249,7 +249,7 @@ pub enum StateError {
         "without node {name}, {groups} groups have too few keepers to read their cold data; --force overrides this"
     )]
     MaintenanceStopsColdReads { name: String, groups: usize },
-    #[error("the cluster has no id left for another {what}")]
+    #[error("the cluster has no number left for another {what}")]
     IdsUsedUp { what: &'static str },
     #[error(
         "without node {name}, {groups} groups have too few live replicas and stop; --force overrides this"

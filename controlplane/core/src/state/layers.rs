@@ -13,7 +13,26 @@ use super::command::{DropLayer, DropLayers, Reply};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
+/// Snapshots and clones leave the numbers from here on to opens, takeovers and rollbacks. So all data stays usable.
+pub(super) const SNAPSHOT_NUMBERS_END: u32 = 4_000_000_000;
+
 impl ClusterState {
+    /// Checks that one open, takeover, rollback or move gets its numbers from `new_layer`.
+    pub(super) fn check_numbers_left(&self) -> Result<(), StateError> {
+        self.map
+            .layer_end
+            .0
+            .checked_add(3)
+            .map(drop)
+            .ok_or(StateError::IdsUsedUp { what: "open or rollback" })
+    }
+
+    /// Checks that so many snapshots or clones get their two numbers from `new_layer`.
+    pub(super) fn check_snapshot_numbers_left(&self, count: usize) -> Result<(), StateError> {
+        let fits = self.map.layer_end.0 as usize + 2 * count <= SNAPSHOT_NUMBERS_END as usize;
+        fits.then_some(()).ok_or(StateError::IdsUsedUp { what: "snapshot or clone" })
+    }
+
     pub(super) fn layers_max(&self) -> usize {
         if self.feature_level() < FeatureLevel::MANY_SNAPSHOTS { LAYERS_MAX_FOURTH } else { LAYERS_MAX }
     }

@@ -53,7 +53,7 @@ impl ClusterState {
             touched.volumes.insert(id);
         }
         self.check_layers_fit(self.map.leaving_layers(volume.lineage).len())?;
-        self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.check_numbers_left()?;
         let marks = Some(self.new_layer());
         self.begin_move(volume.lineage, pool, marks, touched);
         named.inspect(|policy| self.follow(id, policy, touched));

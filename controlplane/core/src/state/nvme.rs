@@ -173,7 +173,7 @@ impl ClusterState {
             full("volume", &volume.name, VOLUME_EXPORTS_MAX)
         } else if host.volumes.len() >= HOST_EXPORTS_MAX {
             full(HOST, &host.name, HOST_EXPORTS_MAX)
-        } else if self.nvme.hosts.iter().map(|host| host.volumes.len()).sum::<usize>() >= EXPORTS_MAX {
+        } else if self.nvme.export_count() >= EXPORTS_MAX {
             Err(StateError::CatalogFull { what: "exports", max: EXPORTS_MAX })
         } else {
             Ok(())

@@ -135,14 +135,16 @@ impl ClusterState {
         if self.map.volumes.len() + new.snapshots.len() > self.volumes_max() {
             return Err(StateError::TooManyVolumes { max: self.volumes_max() });
         }
+        if self.next.volume.0.checked_add(new.snapshots.len() as u32).is_none() {
+            return Err(StateError::IdsUsedUp { what: "snapshot or clone" });
+        }
         // The first snapshot of a volume also lists its first layer.
         self.check_layers_fit(2 * new.snapshots.len())
     }
 
     /// Step 1, for volumes that exist and are not frozen.
     pub(super) fn freeze(&mut self, new: NewSnapshots, touched: &mut Touched) -> Result<Reply, StateError> {
-        let ids = 2 * new.snapshots.len() as u32 + 1;
-        self.map.layer_end.0.checked_add(ids).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.check_snapshot_numbers_left(new.snapshots.len())?;
         let since = self.next_version();
         for (id, _) in &new.snapshots {
             let frozen = Frozen { since, snapshot: VolumeHandle::from_counter(self.new_layer()) };
@@ -249,7 +251,7 @@ impl ClusterState {
         self.check_pool_size(&new.name, snapshot.size_bytes, None)?;
         let id = self.next.volume;
         let next = VolumeId(id.0.checked_add(1).ok_or(StateError::IdsUsedUp { what: "volume" })?);
-        self.map.layer_end.0.checked_add(2).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.check_snapshot_numbers_left(1)?;
         self.next.volume = next;
         self.map.lineage_end = lineage_of(next);
         let top = self.add_layer(snapshot.lineage, snapshot.top, touched);
@@ -362,7 +364,7 @@ impl ClusterState {
         below: Layer,
         touched: &mut Touched,
     ) -> Result<(), StateError> {
-        self.map.layer_end.0.checked_add(3).ok_or(StateError::IdsUsedUp { what: "layer" })?;
+        self.check_numbers_left()?;
         self.check_layers_fit(1)?;
         let (old, theirs) = (self.map.volumes[&id].clone(), &self.map.volumes[&relative]);
         let (lineage, pool, was_compressed) =

@@ -69,9 +69,14 @@ impl Controller {
         Ok(found)
     }
 
-    /// The snapshots of all volumes that this driver has created.
-    async fn own_snapshots(&self) -> Result<Vec<Found>> {
-        let blocks = self.client.list_snapshots(None).await?.into_iter().filter_map(Found::of_block);
+    /// The snapshots of all volumes that this driver has created. It may leave out names that begin otherwise.
+    async fn own_snapshots(&self, name_prefix: &str) -> Result<Vec<Found>> {
+        let request = xsan_protocol::proto::ListSnapshotsRequest {
+            name_prefix: name_prefix.to_owned(),
+            skips_sizes: true,
+            ..Default::default()
+        };
+        let blocks = self.client.find_snapshots(request).await?.into_iter().filter_map(Found::of_block);
         let files = self.client.list_file_snapshots(None).await?.into_iter().filter_map(Found::of_files);
         let is_own = |found: &Found| {
             found.name.strip_prefix(&self.pool).is_some_and(|rest| rest.starts_with(['/', '.']))
@@ -113,7 +118,8 @@ impl Controller {
                 _ => Ok(found.entry()),
             };
         }
-        if let Some(other) = self.own_snapshots().await?.iter().find(|found| found.id.name == id.name) {
+        if let Some(other) = self.own_snapshots(&id.name).await?.iter().find(|found| found.id.name == id.name)
+        {
             let difference = format!("the source {}", other.id.volume);
             return Err(Error::Differs { object: format!("snapshot {}", id.name), difference });
         }
@@ -153,7 +159,7 @@ impl Controller {
             SnapshotId::parse(&snapshot_id).map(|id| id.volume).or(VolumeId::parse(&source_volume_id));
         let mut found = match source {
             Some(source) => self.snapshots_of(&source).await?,
-            None => self.own_snapshots().await?,
+            None => self.own_snapshots("").await?,
         };
         let matches = |filter: &str, id: String| filter.is_empty() || filter == id;
         found.retain(|one| {

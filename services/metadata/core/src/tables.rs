@@ -152,8 +152,10 @@ impl Transaction<'_> {
     }
 
     /// Like `new_id`. It also differs from the ids that the other site of a mirror gave out before a forced failover.
+    ///
+    /// The branch wraps around, so that it always differs from the last ones.
     pub fn new_value_id(&mut self) -> u64 {
-        u64::from(self.tables.branch.min((1 << BRANCH_BITS) - 1)) << (u64::BITS - BRANCH_BITS) | self.new_id()
+        u64::from(self.tables.branch) << (u64::BITS - BRANCH_BITS) | self.new_id()
     }
 
     /// The newest first.

@@ -2,6 +2,7 @@
 //!
 //! The number of a file follows from that of its volume, so it never changes, and is never used again.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -88,6 +89,32 @@ impl Names {
 
     async fn list(&self, pool: &str, file: &str) -> Result<ListPoolReply, Errno> {
         for_names(pool, || self.client.list_pool(pool, file)).await
+    }
+
+    /// Lists all files of a libvirt pool, or all pools if `pool` is empty. Forgets what other hosts have deleted.
+    async fn list_all(&self, pool: &str) -> Result<ListPoolReply, Errno> {
+        // Only names from before the request can be missing in its answer because they are gone.
+        let earlier = self.known.names.select(|_| true);
+        let reply = self.list(pool, "").await?;
+        let files = BTreeSet::from_iter(reply.files.iter().map(|file| FILE + u64::from(file.id)));
+        let is_gone = |(ino, name): &(u64, String)| {
+            let (of_pool, file) = name.split_once('/').unwrap_or((name, ""));
+            match pool {
+                "" => !reply.parents.iter().any(|parent| parent.libvirt_pool == of_pool),
+                _ => of_pool == pool && !file.is_empty() && !files.contains(ino),
+            }
+        };
+        self.forget(earlier.into_iter().filter(is_gone));
+        Ok(reply)
+    }
+
+    /// Forgets files and directories, unless they have got another name meanwhile.
+    fn forget(&self, gone: impl IntoIterator<Item = (u64, String)>) {
+        for (ino, name) in gone {
+            if self.known.names.remove_if(ino, |known| *known == name) {
+                self.known.owners.remove(ino);
+            }
+        }
     }
 
     fn attributes(&self, ino: u64, volume: &Volume, is_directory: bool, reply: &ListPoolReply) -> FileAttr {
@@ -208,9 +235,9 @@ impl Names {
     /// Returns the content of a directory, by number.
     pub async fn entries(&self, directory: u64) -> Result<Vec<Entry>, Errno> {
         let mut entries: Vec<Entry> = if directory == ROOT {
-            self.directories(&self.list("", "").await?)
+            self.directories(&self.list_all("").await?)
         } else {
-            self.files(&self.list(&self.name_of(directory)?, "").await?)
+            self.files(&self.list_all(&self.name_of(directory)?).await?)
         };
         entries.sort_unstable_by_key(|entry| entry.ino);
         Ok(entries)
@@ -223,7 +250,7 @@ impl Names {
         }
         let name = self.name_of(ino)?;
         let pool = name.split_once('/').map_or(name.as_str(), |(pool, _)| pool);
-        Ok(space::of_pool(&self.list(pool, "").await?))
+        Ok(space::of_pool(&self.list_all(pool).await?))
     }
 
     /// Asks the cluster for the volume that has a name now.
@@ -282,10 +309,7 @@ impl Names {
         let ino = self.look_up(directory, name).await?.ino;
         let name = format!("{}/{name}", self.name_of(directory)?);
         self.end_name(ino, &name, || self.client.delete_volume(&name)).await?;
-        for (ino, _) in self.known.names.select(|known| *known == name) {
-            self.known.names.remove(ino);
-            self.known.owners.remove(ino);
-        }
+        self.forget(self.known.names.select(|known| *known == name));
         Ok(())
     }
 

@@ -104,10 +104,18 @@ impl<V: Clone + PartialEq + Serialize> Table<V> {
     }
 
     pub fn remove(&self, key: u64) {
+        self.remove_if(key, |_| true);
+    }
+
+    /// Returns whether it has removed a value.
+    pub fn remove_if(&self, key: u64, is_meant: impl Fn(&V) -> bool) -> bool {
         let mut values = self.values();
-        if values.remove(&key).is_some() {
+        let is_meant = values.get(&key).is_some_and(is_meant);
+        if is_meant {
+            values.remove(&key);
             self.record(vec![(key, None)]);
         }
+        is_meant
     }
 
     /// Ends the worker if memory is short. Its successor gets the request again.

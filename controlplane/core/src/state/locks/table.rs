@@ -79,7 +79,7 @@ impl Locks {
     }
 
     /// The number of locks of all files.
-    pub(super) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.by_file.iter().map(|(_, locks)| locks.len()).sum()
     }
 

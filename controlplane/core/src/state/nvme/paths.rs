@@ -214,7 +214,7 @@ impl ClusterState {
         if volume.snapshot_of.is_some() {
             return Some(volume.handle.as_token());
         }
-        self.map.layer_end.0.checked_add(2)?;
+        self.check_numbers_left().ok()?;
         Some(FencingToken::from_counter(self.new_layer()))
     }
 

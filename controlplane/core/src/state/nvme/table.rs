@@ -40,6 +40,10 @@ impl Deref for Hosts {
 }
 
 impl Hosts {
+    pub fn export_count(&self) -> usize {
+        self.hosts.iter().map(|host| host.volumes.len()).sum()
+    }
+
     /// The newest map that `ClusterMap::nvme_known` has to reach.
     pub const fn awaited(&self) -> MapVersion {
         self.awaited

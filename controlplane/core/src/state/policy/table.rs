@@ -32,6 +32,12 @@ pub struct Policies {
 }
 
 impl Policies {
+    /// The records that a new cluster begins with take no place of an operator's policy.
+    pub fn count(&self) -> usize {
+        let is_given = |policy: &&Policy| is_built_in(&policy.name) && policy.locality == Locality::Auto;
+        self.records.len() - self.records.values().filter(is_given).count()
+    }
+
     /// Returns all policies: the built-in ones first, then the others by name.
     pub fn all(&self) -> Vec<Policy> {
         let built_in = BUILT_IN.iter().filter_map(|(name, _)| self.get(name));
@@ -83,11 +89,7 @@ impl Policies {
     /// Adds a policy, or replaces the one with its name.
     pub(super) fn set(&mut self, policy: Policy, touched: &mut Touched) -> Result<(), StateError> {
         let known = self.number_of(&policy.name);
-        // The records that a new cluster begins with take no place of an operator's policy.
-        let is_given = |policy: &&Policy| is_built_in(&policy.name) && policy.locality == Locality::Auto;
-        if known.is_none()
-            && self.records.len() >= POLICIES_MAX + self.records.values().filter(is_given).count()
-        {
+        if known.is_none() && self.count() >= POLICIES_MAX {
             return Err(StateError::TooManyPolicies);
         }
         let unused =
