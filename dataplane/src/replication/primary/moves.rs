@@ -364,7 +364,7 @@ impl Primary {
         if has_data && view.admit_copy(self.id, key, 0, reserve).is_err() {
             return self.fail_move(context, Code::StorageFull);
         }
-        if !self.is_active() || !self.serves() || view.admit(0).is_err() {
+        if !self.is_active() || !self.serves() || view.admit(0).is_err() || self.is_pushing(key, pages) {
             return;
         }
         let mut data = None;
@@ -484,7 +484,11 @@ impl Primary {
             Some(data) => return self.sequence_moved(context, Some(id), (key, pages), data, durability),
             None => {}
         }
-        for layer in self.layers_of(context, key) {
+        let layers = self.layers_of(context, key);
+        if layers.iter().any(|layer| self.is_pushing(BlockKey { layer: *layer, ..key }, BLOCK)) {
+            return context.complete(id, Err(Code::Busy));
+        }
+        for layer in layers {
             let key = BlockKey { layer, ..key };
             if self.units_after(context, key, self.replica.last.seq) != 0 {
                 self.sequence(context, None, key, BLOCK, None, false, durability);
