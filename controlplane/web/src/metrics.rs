@@ -180,6 +180,10 @@ fn stores(all: &mut Families, status: &DataStatus) {
         all.gauge("store_failed", "Whether the store has failed", device, store.failed);
         all.gauge("store_capacity_bytes", "The capacity of the store", device, store.capacity_bytes);
         all.gauge("store_used_bytes", "The used space of the store", device, store.used_bytes);
+        let reports = status.space.iter().flat_map(|report| &report.stores);
+        let own = reports.filter(|space| space.store == store.id || store.further_ids.contains(&space.store));
+        let slots = own.map(|space| u64::from(space.slots_percent)).max().unwrap_or(0);
+        all.gauge("store_slots_percent", "The used share of the slots for blocks", device, slots);
         all.gauge("store_journal_bytes", "The size of the journal", device, store.journal_bytes);
         all.gauge(
             "store_journal_used_bytes",

@@ -37,6 +37,9 @@ use crate::io::DeviceRole;
 
 /// Units note the period of their last destage. `Options::pack_after_ns` has this many periods.
 const PERIODS: u8 = 4;
+/// A store that is this full sweeps at this interval. Clients would otherwise be refused for the rest of a period.
+const CROWDED_PERCENT: u8 = 75;
+const CROWDED_SWEEP_NS: u64 = 2_000_000_000;
 /// Most blocks that one turn examines.
 const VISITS_MAX: usize = 256;
 /// Clients count as busy for this long after a request.
@@ -104,6 +107,7 @@ pub struct Packer {
     sweep: Option<u32>,
     /// The period in which the last sweep began.
     swept: u64,
+    swept_ns: u64,
     job: Option<Job>,
     /// Jobs that wait for step 3.
     written: Vec<Job>,
@@ -243,8 +247,13 @@ impl Store {
             self.packer.sweep = None;
             return;
         }
-        if self.packer.sweep.is_none() && self.packer.has_marks && self.period() > self.packer.swept {
-            self.packer.has_marks = false;
+        let is_urgent =
+            || self.now_ns >= self.packer.swept_ns + CROWDED_SWEEP_NS && !self.is_below(CROWDED_PERCENT);
+        if self.packer.sweep.is_none()
+            && self.packer.has_marks
+            && (self.period() > self.packer.swept || is_urgent())
+        {
+            (self.packer.has_marks, self.packer.swept_ns) = (false, self.now_ns);
             if std::mem::take(&mut self.packer.marks_all) {
                 self.packer.marks = vec![u64::MAX; self.index.id_end().div_ceil(64)];
             }

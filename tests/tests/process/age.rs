@@ -113,6 +113,25 @@ fn snapshots_cost_about_what_was_written() {
     assert!(cluster.content(0, "vm@10", content.len()).unwrap() == tenth);
 }
 
+/// A store that was full of units to interleave refused writes for 147 s, until its next period.
+#[test]
+fn a_crowded_store_packs_its_snapshots_at_once() {
+    let cluster = Cluster::start_small(1).unwrap();
+    cluster.create_volume("vm", "32MiB", 1).unwrap();
+    let (mut content, mut random) = (cluster.fill(0, "vm", 32 << 20, 1).unwrap(), Random::new(2));
+    let mut client = cluster.connect(0, "vm").unwrap();
+    // Unpacked, these take one and a half times the store.
+    for number in 0..26 {
+        cluster.control().take_snapshot(&format!("vm@{number}")).unwrap();
+        until("room", Duration::from_secs(30), || {
+            let is_taken = write_pages(&mut client, &mut content, 300, &mut random);
+            Ok(if is_taken { Look::Done(()) } else { Look::NotYet(used_bytes(&cluster).to_string()) })
+        })
+        .unwrap();
+    }
+    assert!(cluster.content(0, "vm", content.len()).unwrap() == content);
+}
+
 /// All volumes got ENOSPC at 35 %, and some writes from 8 % on, while the cluster offered room.
 #[test]
 fn single_pages_and_trims_fill_a_store_before_it_refuses_them() {

@@ -35,10 +35,10 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
                     "has no room for more fragments, so cold data stays in its replicas".to_owned(),
                 );
             }
-            let of_units = fill_check(store.used_bytes, store.capacity_bytes);
-            let of_slots = fill_check(space.slots_percent.into(), 100);
-            if let Some(check) = of_slots.filter(|check| of_units.is_none_or(|other| *check < other)) {
-                add(check, format!("has used {} % of its slots for blocks", space.slots_percent));
+            // The used space includes their share, so it does not show that they are the cause.
+            if let Some(check) = fill_check(space.slots_percent.into(), 100) {
+                let cause = "each snapshot takes one for each block that has changed, however little";
+                add(check, format!("has used {} % of its slots for blocks; {cause}", space.slots_percent));
             }
             if let Some(check) = fill_check(space.memory_percent.into(), 100) {
                 let remedy = "give the node more memory, or lower dataplane.checksum_cache, and restart it";

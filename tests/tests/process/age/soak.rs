@@ -49,17 +49,25 @@ fn round(Subject { sites, mount, hosts }: &Subject, number: usize) -> Result<()>
         volume clone v#@a c#")?;
     write("v")?;
     write("c")?;
+    let repository = cluster.directory().join(format!("backups{number}"));
+    fs::create_dir(&repository)?;
     run("backup schedule create b# c# --repository DIR/backups# --node node-002 --every 1d
         backup schedule run b#
         backup schedule delete b#
         volume create --name d# --size 4MiB")?;
+    // It is the base of the repository's next point.
+    for base in
+        cluster.cli_json(&["snapshot", "list", &format!("c{number}")])?.as_array().context("a list")?
+    {
+        run(&format!("snapshot delete --yes {}", base["name"].as_str().context("a name")?))?;
+    }
     write("d")?;
     run("mirror create m# d# --to site-b --every 1h
         mirror sync m#
         mirror delete --yes m#
         volume delete --yes d#")?;
     run_at(standby, "mirror delete --yes --force m#\n volume delete --yes d#")?;
-    fs::remove_dir_all(cluster.directory().join(format!("backups{number}")))?;
+    fs::remove_dir_all(repository)?;
 
     let name = format!("file{number}");
     fs::write(mount.path(&name), [7; 2 * PAGE])?;
