@@ -39,6 +39,9 @@ struct Arguments {
     /// Only check `xsan-node --force-format`. The stores with these decimal ids may be lost.
     #[arg(long, value_name = "ID", num_args = 0..)]
     check_format: Option<Vec<u64>>,
+    /// Only pause the protected guests, if the node has ended without a clean stop.
+    #[arg(long)]
+    pause_guests: bool,
 }
 
 /// Why the process ends without a signal.
@@ -70,6 +73,14 @@ impl Failure {
 
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if arguments.pause_guests {
+        if let count @ 1.. = xsan_control_guests::pause::after_stop(&arguments.data_dir) {
+            logging::output::note(format_args!(
+                "{count} protected guests are paused until the node has a lease"
+            ));
+        }
+        return ExitCode::SUCCESS;
+    }
     let config = match NodeConfig::load(&arguments.data_dir) {
         Ok(config) => config,
         Err(error) => return exit::daemon_fails(exit::code_of_config(&error), &error),

@@ -40,6 +40,7 @@ mod probes;
 mod ready;
 mod recover;
 mod sockets;
+mod stop;
 mod supervise;
 
 pub use args::Args;
@@ -150,7 +151,6 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         // The start of a missing program fails, and is repeated until the program is installed.
         program("xsan-meta").unwrap_or_else(|_| Program::at("xsan-meta", "xsan-meta".into())).with(&arguments)
     };
-    let stop = supervise::run_on_demand(meta, Policy::default(), signals.stop());
     let trust = Directory::of(&cluster.data_dir)
         .mark_stale()
         .and_then(|()| Trust::load(&cluster.data_dir, Vec::new()));
@@ -158,6 +158,14 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         data_dir: Directory::of(&cluster.data_dir).path().into(),
         source,
     })?;
+    let (stopping, own) = (config.clone(), trust.clone());
+    let stop = supervise::run_on_demand(meta, Policy::default(), async {
+        signals.stop().await;
+        tokio::select! {
+            () = stop::prepare(&stopping, own) => {}
+            () = signals.stop() => {}
+        }
+    });
     let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
         end = supervised => end.inspect_err(|error| keep_old_address(error, &config, before))?,

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 /// Their own `Debug` leaves out the secrets.
-const WITH_SECRETS: [&str; 6] = ["AccessKey", "BackupPlan", "BeatKey", "NvmeHost", "PeerToken", "Webhook"];
+const WITH_SECRETS: [&str; 7] =
+    ["AccessKey", "BackupPlan", "BeatKey", "GuestProtection", "NvmeHost", "PeerToken", "Webhook"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=../proto/formats");
@@ -22,6 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     prost_build::Config::new()
         .boxed(".xsan.v1.Command.body.change_mirror")
         .boxed(".xsan.v1.Command.body.change_backup")
+        .boxed(".xsan.v1.Command.body.change_guest")
         .skip_debug(WITH_SECRETS.map(|name| format!(".xsan.v1.{name}")))
         .compile_fds(descriptors)?;
     Ok(())

@@ -128,6 +128,8 @@ mod policies;
 mod pools;
 #[path = "process/power.rs"]
 mod power;
+#[path = "process/protection.rs"]
+mod protection;
 #[path = "process/proxmox.rs"]
 mod proxmox;
 #[path = "process/quick_start.rs"]

@@ -107,6 +107,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             scrub_weight: 1,
             home_delay_ms: 3_600_000,
             link_trust_delay_ms: 30_000,
+            guest_restart_delay_ms: 0,
             group_count_delay_ms: Some(3_600_000),
             blocks_public_access: false,
         }),
@@ -159,6 +160,7 @@ pub fn volume() -> Volume {
 
 pub fn volume_status() -> VolumeStatus {
     VolumeStatus {
+        guests: Vec::new(),
         volume: Some(volume()),
         replica_count: 3,
         min_replicas: 2,

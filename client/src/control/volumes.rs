@@ -26,6 +26,14 @@ impl ControlClient {
         self.delete_volume_and_list(name).await.map(drop)
     }
 
+    /// Like `delete_volume`. The reply names the snapshots that went with it, and the guests that had it.
+    pub async fn delete_volume_and_report(
+        &self,
+        name: &str,
+    ) -> Result<proto::DeleteVolumeReply, ClientError> {
+        self.call::<calls::DeleteVolume>(proto::DeleteVolumeRequest { name: name.to_owned() }).await
+    }
+
     /// Takes snapshots of several volumes at one point in time. Each name is VOLUME@SNAPSHOT.
     pub async fn create_snapshots(
         &self,

@@ -143,6 +143,8 @@ pub struct SettingsView {
     pub link_trust_delay_ms: u64,
     /// A pool must need another number of groups for this long before it gets them. 0: never. `None`: unknown.
     pub group_count_delay_ms: Option<u64>,
+    /// Protected guests restart after their node has had no lease for this long. 0: unknown.
+    pub guest_restart_delay_ms: u64,
     /// No bucket is public, whatever its policy and ACLs say.
     pub blocks_public_access: bool,
 }
@@ -162,6 +164,7 @@ impl SettingsView {
             home_delay_ms: settings.home_delay_ms,
             link_trust_delay_ms: settings.link_trust_delay_ms,
             group_count_delay_ms: settings.group_count_delay_ms,
+            guest_restart_delay_ms: settings.guest_restart_delay_ms,
             blocks_public_access: settings.blocks_public_access,
         }
     }

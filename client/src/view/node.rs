@@ -190,6 +190,7 @@ pub struct PlanView<'a> {
     pub nodes_awaited: &'a [String],
     pub volumes_in_doubt: &'a [String],
     pub volumes_open: &'a [String],
+    pub guests: &'a [String],
     pub fullest_node: &'a str,
     pub refusal: Option<RefusalView<'a>>,
 }
@@ -227,6 +228,7 @@ impl<'a> PlanView<'a> {
             nodes_awaited: &plan.nodes_awaited,
             volumes_in_doubt: &plan.volumes_in_doubt,
             volumes_open: &plan.volumes_open,
+            guests: &plan.guests,
             fullest_node: &plan.fullest_node,
             refusal: plan.refusal.as_ref().map(RefusalView::of),
         }

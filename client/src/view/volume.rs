@@ -20,6 +20,8 @@ pub struct VolumeView<'a> {
     pub created_unix_ms: u64,
     pub durability: &'static str,
     pub footprint: Option<FootprintView>,
+    /// The guests of libvirt that have it, also those that are shut off.
+    pub guests: Option<&'a [String]>,
     /// A node with the only copy of some parts was given up.
     pub has_lost_data: bool,
     pub holds: Option<Vec<HoldView<'a>>>,
@@ -64,6 +66,7 @@ impl<'a> VolumeView<'a> {
             created_unix_ms: volume.created_unix_ms,
             durability: durability(volume.durability),
             footprint: status.and_then(|status| status.footprint.as_ref()).map(FootprintView::of),
+            guests: status.map(|status| &status.guests[..]),
             holds: status.map(|status| status.holds.iter().map(HoldView::of).collect()),
             home: status.and_then(|status| unless_empty(&status.home)),
             id: volume.id,

@@ -73,7 +73,8 @@ fn is_pool_file(name: &str) -> bool {
 async fn check_closed(client: &ControlClient, name: &str, is_export: bool) -> Result<(), TransferError> {
     let status = when_closed(client, name).await?;
     let holds = status.holds.iter().filter_map(|status| Some((status.hold.as_ref()?, &status.node)));
-    let refusing = holds.filter(|(hold, _)| !hold.is_lost && (!is_export || hold.mode() != HoldMode::Read));
+    let refusing = holds
+        .filter(|(hold, _)| !hold.is_lost && (!is_export || hold.mode() != HoldMode::Read && !hold.is_saved));
     let guests: Vec<String> = refusing.map(|(hold, node)| format!("{} at {node}", hold.guest)).collect();
     if !guests.is_empty() {
         return Err(

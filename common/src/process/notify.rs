@@ -19,6 +19,15 @@ pub async fn when_ready(serves: impl Future<Output = ()>, limit: Duration) {
     report_to(std::env::var_os(SOCKET_VARIABLE).as_deref(), serves, limit).await;
 }
 
+/// Asks systemd for this much time from now on, before it kills the service.
+pub fn extend_timeout(time: Duration) {
+    if let Some(socket) = std::env::var_os(SOCKET_VARIABLE)
+        && let Err(error) = send(&socket, &format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()))
+    {
+        tracing::debug!(%error, "systemd does not extend its timeout");
+    }
+}
+
 async fn report_to(socket: Option<&OsStr>, serves: impl Future<Output = ()>, limit: Duration) {
     let Some(socket) = socket else { return serves.await };
     let report = |message: &str| {

@@ -84,6 +84,9 @@ pub async fn change_settings(
     if request.group_count_delay_ms.is_some() {
         check_level(&state, FeatureLevel::GROUP_COUNTS, "group-count-delay can be set")?;
     }
+    if request.guest_restart_delay_ms.is_some() {
+        check_level(&state, FeatureLevel::GUESTS, "guest-restart-delay can be set")?;
+    }
     if request.home_delay_ms.is_some() {
         check_level(&state, FeatureLevel::HOMES, "home-delay can be set")?;
     }
@@ -101,6 +104,7 @@ pub async fn change_settings(
         scrub_weight: request.scrub_weight,
         link_trust_delay: request.link_trust_delay_ms.map(Duration::from_millis),
         group_count_delay: request.group_count_delay_ms.map(Duration::from_millis),
+        guest_restart_delay: request.guest_restart_delay_ms.map(Duration::from_millis),
         home_delay: request.home_delay_ms.map(Duration::from_millis),
         fill_limit_percent: fill_limit(&state, request.fill_limit_percent)?,
     };

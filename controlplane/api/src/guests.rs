@@ -1,10 +1,14 @@
 //! Answers requests about guests of libvirt, and the volumes that they use (see `xsan_control_guests`).
 
+mod orders;
+mod shutdown;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::guests::Choice;
 use xsan_control_guests::disks::{OWNER, Use};
 use xsan_control_guests::libvirt::{self, LibvirtError};
 use xsan_control_guests::messages::{Guest, NewDisk, RAW, Request, Source, State};
@@ -15,7 +19,8 @@ use xsan_protocol::proto::{self, HoldMode};
 use super::error::ApiError;
 use super::{Context, access, find_volume, snapshot, vhost};
 use crate::dispatch::handlers;
-use crate::observe::fan_out;
+use crate::observe::survey::Survey;
+use crate::observe::{self, fan_out};
 
 /// The attachment and the hold of a guest that has given up a disk are gone after this time.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
@@ -23,10 +28,31 @@ const CLOSE_WAIT: Duration = Duration::from_secs(2);
 const IMAGE_ENDINGS: [&str; 4] = ["qcow2", "vmdk", "vdi", "vhdx"];
 
 handlers! {
-    ListGuests => |node, _| Ok(fan_out::guests(node, std::time::Duration::MAX).await);
+    ListGuests => |node, _| Ok(list(node).await);
     AttachDisk => |node, r| attach(node, r).await;
     DetachDisk => |node, r| detach(node, r).await;
     SnapshotGuest => |node, r| take_snapshots(node, r).await;
+}
+
+/// Lists the guests as their hosts describe them. For a silent host, it lists the records.
+async fn list(context: &Context) -> proto::ListGuestsReply {
+    let (mut all, survey) = tokio::join!(fan_out::guests(context, Duration::MAX), Survey::of_leader(context));
+    let (state, choice) = (&survey.state, Choice::new(&survey.state, |node| survey.serves(node)));
+    for guest in state.guests().iter() {
+        let mut recorded = observe::guests::describe(&survey, &choice, guest);
+        if let Some(listed) =
+            all.guests.iter_mut().find(|one| (&one.name, &one.node) == (&recorded.name, &recorded.node))
+        {
+            listed.status = recorded.status;
+        } else if guest.node == 0 || all.silent.iter().any(|host| host.node == recorded.node) {
+            if guest.is_active() {
+                "unknown".clone_into(&mut recorded.state);
+            }
+            all.guests.push(recorded);
+        }
+    }
+    all.guests.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
+    all
 }
 
 fn refusal(guest: &str, message: String) -> ApiError {
@@ -175,6 +201,7 @@ pub async fn detach(
         state.holds().of(found.volume.id).iter().all(|hold| hold.uuid != guest.uuid)
     };
     let _ = tokio::time::timeout(CLOSE_WAIT, context.handle.watch_state().wait_for(is_released)).await;
+    context.guests.await_records().await;
     Ok(proto::DetachDiskReply {})
 }
 
@@ -192,11 +219,10 @@ pub async fn take_snapshots(
     if names.is_empty() {
         return Err(refusal(&guest_name, "it has no writable disk that is a volume".to_owned()));
     }
-    let is_whole =
-        |target: &str, images: usize| uses.iter().filter(|one| one.disk.target == target).count() > images;
+    let paths = context.guests.paths();
+    let left_out = guest.disks.iter().filter(|disk| !disk.is_read_only && !paths.is_whole(state.map(), disk));
     let left_out =
-        guest.disks.iter().filter(|disk| !disk.is_read_only && !is_whole(&disk.target, disk.backing.len()));
-    let left_out = left_out.map(|disk| disk.target.clone()).collect();
+        left_out.map(|disk| disk.target.clone()).chain(guest.has_tpm.then(|| "tpm".to_owned())).collect();
     let frozen = match guest.state {
         State::Running => context
             .guests

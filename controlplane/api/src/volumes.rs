@@ -207,7 +207,12 @@ async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result<(),
 pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
     let volume = context.volume_id(&name).await?;
     admit_on_hosts(context, volume, Intent::Delete, true).await?;
+    // `virsh undefine --remove-all-storage` has just ended the guest.
+    if context.handle.state().guests().of(volume).next().is_some() {
+        context.guests.await_records().await;
+    }
     let state = context.handle.state();
+    let guests = state.guests().of(volume).map(|guest| state.describe_guest(guest)).collect();
     let scheduled = state.map().volumes.get(&volume).into_iter().flat_map(|known| state.deleted_with(known));
     let snapshots = scheduled.map(|snapshot| snapshot.name.clone()).collect();
     match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
@@ -215,7 +220,7 @@ pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolu
         Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
             Err(ApiError::VolumeNotFound { name })
         }
-        result => result.map(|_| proto::DeleteVolumeReply { snapshots }),
+        result => result.map(|_| proto::DeleteVolumeReply { snapshots, guests }),
     }
 }
 

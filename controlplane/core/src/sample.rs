@@ -1,5 +1,7 @@
 //! Small cluster states, for the tests of this crate and of the control process.
 
+pub mod guests;
+
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{BootId, Incarnation, NodeId, ShardIndex, StoreId};
 use xsan_formats::map::{DataProcess, Durability, Store};

@@ -127,6 +127,13 @@ pub const HOST_HEARD: Duration = Duration::from_millis(1000);
 /// The locks of a host that is silent or has no lease for this long end, if another client needs the file.
 /// The time allows for a restart of the control process, while the guests of its host live on.
 pub const HOST_SILENT: Duration = Duration::from_secs(5);
+/// Default time without a lease after which the protected guests of a node restart elsewhere. It pauses them at half.
+pub const GUEST_RESTART_DELAY: Duration = Duration::from_secs(30);
+/// With less, a restart of a node or an election would pause its guests.
+pub const GUEST_RESTART_DELAY_MIN: Duration = Duration::from_secs(10);
+pub const GUEST_RESTART_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// After a start of the whole cluster, a host has this long to boot. Only then do its guests restart elsewhere.
+pub const HOST_APPEARS_MAX: Duration = Duration::from_secs(300);
 /// A node that has not confirmed a map for this long gets no lease. It could not use one, and would hold up its groups.
 pub const MAP_WAIT_MAX: Duration = Duration::from_secs(2);
 /// After a plan with many changes, the next one waits while a node is this late with its map.
@@ -184,6 +191,7 @@ const _: () = assert!(CLAIM_MAX.as_millis() < LEADER_WAIT.as_millis());
 const _: () = assert!(HOST_HEARD.as_millis() >= 4 * BEAT_INTERVAL.as_millis());
 const _: () = assert!(HOST_SILENT.as_millis() > 2 * (LEASE.as_millis() + LEASE_SLACK.as_millis()));
 const _: () = assert!(HOST_SILENT.as_millis() + 2 * LEASE.as_millis() < LEADER_WAIT.as_millis());
+const _: () = assert!(GUEST_RESTART_DELAY_MIN.as_millis() / 2 > 2 * LEASE.as_millis());
 const _: () = assert!(MAP_WAIT_MAX.as_millis() > LEASE.as_millis());
 const _: () = assert!(LINK_STEADY_AFTER.as_millis() > 2 * PROBE_IDLE_INTERVAL.as_millis());
 const _: () = assert!(OUTDONE_MAX.as_millis() > LINK_BAD_AFTER.as_millis() + 2 * PROBE_TICK.as_millis());

@@ -21,7 +21,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
-use xsan_protocol::proto::{FileUse, Hold, HoldMode};
+use xsan_protocol::proto::{FileUse, GuestRecord, Hold, HoldMode};
 
 use super::messages::{Guest, Request};
 use super::{Guests, disks, libvirt};
@@ -82,7 +82,7 @@ impl Guests {
                 self.take_hold(id, hold, qemu.is_incoming).await?;
             }
             Program::Other => {
-                let holds = |state: &ClusterState| refusing_holds(state, id, opener);
+                let holds = |state: &ClusterState| self.foreign_holds(state, id, opener);
                 let present = holds(&state);
                 if present.iter().any(|hold| opener.writes || hold.guest == opener.owner) {
                     self.outlast(id, holds).await?;
@@ -94,6 +94,15 @@ impl Guests {
             Program::Guest(_) | Program::PoolServer => {}
         }
         self.check(id, opener)
+    }
+
+    /// A guest that connects over TCP resumes its own save, on this host only.
+    fn foreign_holds(&self, state: &ClusterState, id: VolumeId, opener: &Opener) -> Vec<Hold> {
+        let mut holds = refusing_holds(state, id, opener);
+        holds.retain(|hold| {
+            hold.owner.is_empty() || (hold.node, &hold.owner) != (self.handle.node().0, &opener.owner)
+        });
+        holds
     }
 
     fn check(&self, id: VolumeId, opener: &Opener) -> Result<(), ProposeError> {
@@ -140,7 +149,10 @@ impl Guests {
             FileUse::HoldToRead | FileUse::HoldShared | FileUse::HoldAlone | FileUse::Release => {}
             FileUse::Open if run == 0 => {}
             FileUse::Open => match self.admit(real, id, &opener).await {
-                Err(ProposeError::Refused(refusal)) => tracing::info!("{}", refusal.message),
+                // A saved guest has no locks that would name the conflict.
+                Err(ProposeError::Refused(refusal)) if !self.meets_save(id) => {
+                    tracing::info!("{}", refusal.message)
+                }
                 result => result?,
             },
             FileUse::Write => self.admit(real, id, &opener).await?,
@@ -158,6 +170,11 @@ impl Guests {
             }
         }
         Ok(run)
+    }
+
+    fn meets_save(&self, id: VolumeId) -> bool {
+        let is_relevant = |hold: &Hold| hold.is_saved && (!hold.is_lost || hold.node == self.handle.node().0);
+        self.handle.state().holds().of(id).iter().any(is_relevant)
     }
 
     /// The hold for a guest that opens a volume. libvirt lists a hot-plugged disk only after that.
@@ -213,7 +230,8 @@ impl Guests {
             conflicting(state).into_iter().filter(|other| !joins.contains(&other.run)).collect()
         };
         self.outlast(id, refusing).await?;
-        let take = TakeHold { volume: id.0, hold: Some(hold), joins, has_arrived: false };
+        let take =
+            TakeHold { volume: id.0, hold: Some(hold), joins, has_arrived: false, has_memory: may_migrate };
         self.handle.propose_and_apply(Command::TakeHold(take)).await.map(drop)
     }
 
@@ -223,6 +241,16 @@ impl Guests {
     /// 306 `VolumeAttached`: some of them stay.
     pub async fn outlast_all(&self, _: Real, id: VolumeId) -> Result<(), ProposeError> {
         self.outlast(id, |state| state.holds().valid(id).cloned().collect()).await
+    }
+
+    /// Like `outlast_all`, for the holds of one guest.
+    pub async fn outlast_guest(&self, _: Real, guest: &GuestRecord) -> Result<(), ProposeError> {
+        let holds = |id| {
+            move |state: &ClusterState| {
+                state.holds().valid(id).filter(|hold| hold.uuid == guest.uuid).cloned().collect()
+            }
+        };
+        join_all(guest.volumes().map(|id| self.outlast(id, holds(id)))).await.into_iter().collect()
     }
 
     /// Like `outlast_all`, for some of the holds.
@@ -299,9 +327,9 @@ impl Guests {
     }
 }
 
-/// Whether the QEMU of a hold of this host is known to have ended.
+/// Whether the QEMU of a hold of this host is known to have ended. The hold of a managed save outlives it.
 pub(super) fn has_exited(hold: &Hold) -> bool {
-    hold.pid != 0 && process::run_of(hold.pid).is_ok_and(|run| run != Some(hold.run))
+    hold.pid != 0 && !hold.is_saved && process::run_of(hold.pid).is_ok_and(|run| run != Some(hold.run))
 }
 
 fn holds_of_others(state: &ClusterState, id: VolumeId, run: u64) -> Vec<Hold> {
@@ -312,5 +340,8 @@ fn holds_of_others(state: &ClusterState, id: VolumeId, run: u64) -> Vec<Hold> {
 fn refusing_holds(state: &ClusterState, id: VolumeId, opener: &Opener) -> Vec<Hold> {
     let volume = state.map().volumes.get(&id).filter(|_| opener.program != Program::PoolServer);
     let holds = volume.into_iter().flat_map(|volume| state.holds().exclusive(volume));
-    holds.filter(|hold| hold.owner.is_empty() || hold.owner != opener.owner).cloned().collect()
+    holds
+        .filter(|hold| hold.owner.is_empty() || hold.owner != opener.owner || hold.is_saved)
+        .cloned()
+        .collect()
 }

@@ -84,6 +84,12 @@ impl Paths {
         }
     }
 
+    /// Whether all images of a disk are volumes.
+    pub fn is_whole(&self, map: &ClusterMap, disk: &Disk) -> bool {
+        let is_volume = |source| self.volume_of(map, source).is_some_and(|(_, is_certain)| is_certain);
+        is_volume(&disk.source) && disk.backing.iter().all(is_volume)
+    }
+
     /// Returns all images of the guest that may be volumes.
     pub fn possible_uses<'a>(&self, map: &'a ClusterMap, guest: &'a Guest) -> Vec<Use<'a>> {
         let mut uses = Vec::new();

@@ -7,6 +7,8 @@
 //! - The kernel shows that its QEMU has ended.
 //! - libvirt lists the guest without the disk, and its QEMU does not have the file open under another path.
 //! - The QEMU cannot be seen, and libvirt no longer lists this run.
+//!
+//! A managed save takes over the holds of its run. They end when libvirt shows that the save has ended.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,6 +17,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::{Command, TakeHold};
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::{Hold, HoldMode, HoldOrigin};
 
@@ -28,6 +32,9 @@ const PLUG_WAIT: Duration = Duration::from_secs(15);
 /// Wait before a refused hold is asked for again.
 const RETRY: Duration = Duration::from_secs(5);
 
+/// After the end of a QEMU, libvirt reports within this time whether it has saved the guest.
+const SAVE_WAIT: Duration = Duration::from_secs(2);
+
 /// A volume, and the run that holds it.
 type Key = (VolumeId, u64);
 
@@ -35,6 +42,8 @@ type Key = (VolumeId, u64);
 struct HoldTracker {
     /// When each hold was first seen. `None`: libvirt has listed its disk since.
     unlisted_since: HashMap<Key, Option<Instant>>,
+    /// When the end of each QEMU was first seen.
+    exited_since: HashMap<Key, Instant>,
     /// Process and run of each guest, by its UUID and libvirt's number of its start.
     runs: HashMap<(String, u32), (u32, u64)>,
     /// Requests for holds, which may wait for other hosts.
@@ -50,6 +59,7 @@ impl Guests {
             let report = reports.borrow_and_update().clone();
             if let Some(report) = report.as_ref().filter(|_| self.has_holds()) {
                 tracker.take_missing(&self, &state, report);
+                tracker.hold_saves(&self, &state, report);
             }
             for (volume, run) in tracker.ended(&self, &state, report.as_deref()) {
                 if let Err(error) = self.end_hold(volume, run).await {
@@ -62,7 +72,9 @@ impl Guests {
                 self.refresh.notify_one();
             }
             if state.holds().at(node).next().is_some()
-                || report.is_some_and(|report| !report.host.guests.is_empty())
+                || report.is_some_and(|report| {
+                    report.all().any(|guest| guest.state != State::ShutOff || guest.has_saved_memory)
+                })
             {
                 tokio::time::sleep(TICK).await;
                 continue;
@@ -79,7 +91,8 @@ impl HoldTracker {
     /// Returns the holds of this host that have ended.
     fn ended(&mut self, guests: &Guests, state: &ClusterState, report: Option<&Report>) -> Vec<Key> {
         let holds: Vec<_> = state.holds().at(guests.handle.node()).collect();
-        let known = std::mem::take(&mut self.unlisted_since);
+        let (known, exited) =
+            (std::mem::take(&mut self.unlisted_since), std::mem::take(&mut self.exited_since));
         if holds.is_empty() {
             return Vec::new();
         }
@@ -90,7 +103,25 @@ impl HoldTracker {
             since = since.filter(|_| hold.origin() == HoldOrigin::Libvirt);
             let guest =
                 report.and_then(|report| report.host.guests.iter().find(|guest| guest.uuid == hold.uuid));
+            let is_saved =
+                report.and_then(|report| report.find(&hold.uuid)).is_some_and(|one| one.has_saved_memory);
+            let may_be_saved =
+                state.feature_level() >= FeatureLevel::GUESTS && hold.origin() == HoldOrigin::Libvirt;
             let has_ended = match (report, guest) {
+                _ if is_saved && may_be_saved => false,
+                (Some(_), Some(guest)) if hold.is_saved => {
+                    let is_listed =
+                        disks::mode_of(&paths.possible_uses(state.map(), guest), volume).is_some();
+                    guest.state == State::Running && (hold.is_lost || !is_listed)
+                }
+                (report, _) if hold.is_saved => report.is_some(),
+                (_, Some(_)) if has_exited(hold) && may_be_saved => {
+                    let since = *self
+                        .exited_since
+                        .entry(key)
+                        .or_insert(exited.get(&key).copied().unwrap_or_else(Instant::now));
+                    since.elapsed() >= SAVE_WAIT
+                }
                 _ if has_exited(hold) => true,
                 _ if hold.origin() != HoldOrigin::Libvirt => false,
                 (Some(_), Some(guest)) if hold.pid == 0 && unseen_run(guest) != hold.run => true,
@@ -130,7 +161,7 @@ impl HoldTracker {
                 let id = one.volume.id;
                 let present =
                     state.holds().of(id).iter().find(|hold| (hold.node, &hold.uuid) == (node.0, &guest.uuid));
-                let present = present.filter(|hold| !has_exited(hold));
+                let present = present.filter(|hold| !has_exited(hold) && (!hold.is_saved || hold.is_lost));
                 let mode = disks::mode_of(&uses, id).expect("the guest uses the volume");
                 let owner = owner_of(one, present.map_or(pid, |hold| hold.pid));
                 // An exclusive hold would refuse the guest's own connections, if they cannot be recognised.
@@ -154,11 +185,57 @@ impl HoldTracker {
         }
     }
 
+    /// Gives the holds of guests to their managed saves. A save from before level `GUESTS` gets new ones.
+    fn hold_saves(&mut self, guests: &Guests, state: &ClusterState, report: &Report) {
+        let (node, paths) = (guests.handle.node(), guests.paths());
+        let saved = report.all().filter(|guest| guest.has_saved_memory || guest.state == State::Saving);
+        for guest in saved.filter(|_| state.feature_level() >= FeatureLevel::GUESTS) {
+            let own = Vec::from_iter(state.holds().at(node).filter(|(_, hold)| hold.uuid == guest.uuid));
+            // The report may be older than the start of a new run.
+            let is_over = |hold: &Hold| guest.state == State::Saving || hold.pid == 0 || has_exited(hold);
+            let mut wanted = Vec::from_iter(
+                own.iter()
+                    .filter(|(_, hold)| !hold.is_saved && is_over(hold))
+                    .map(|(id, hold)| (*id, (*hold).clone())),
+            );
+            for one in
+                paths.uses(state.map(), guest).iter().filter(|_| own.is_empty() && guest.has_saved_memory)
+            {
+                let (uuid, name, run) = (guest.uuid.clone(), guest.name.clone(), unseen_run(guest));
+                let owner = owner_of(one, 0).unwrap_or_default().to_owned();
+                wanted.push((
+                    one.volume.id,
+                    Hold {
+                        uuid,
+                        guest: name,
+                        node: node.0,
+                        run,
+                        mode: one.mode.into(),
+                        owner,
+                        ..Hold::default()
+                    },
+                ));
+            }
+            for (id, hold) in wanted {
+                let key = (id, hold.run);
+                let take = TakeHold {
+                    volume: id.0,
+                    hold: Some(Hold { is_saved: true, ..hold }),
+                    ..TakeHold::default()
+                };
+                let guests = guests.clone();
+                self.taking.entry(key).or_insert_with(|| {
+                    tokio::spawn(async move { guests.record(Command::TakeHold(take)).await })
+                });
+            }
+        }
+    }
+
     fn run_of(&mut self, state: &ClusterState, node: NodeId, guest: &Guest) -> (u32, u64) {
         *self.runs.entry((guest.uuid.clone(), guest.id)).or_insert_with(|| {
             let mut holds = state.holds().at(node).map(|(_, hold)| hold);
-            if let Some(hold) =
-                holds.find(|hold| hold.uuid == guest.uuid && hold.pid != 0 && !has_exited(hold))
+            if let Some(hold) = holds
+                .find(|hold| hold.uuid == guest.uuid && hold.pid != 0 && !hold.is_saved && !has_exited(hold))
             {
                 return (hold.pid, hold.run);
             }

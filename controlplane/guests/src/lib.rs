@@ -5,12 +5,14 @@
 //! - `admit`: decides whether a client may open a volume that guests hold; `owners` does so for unknown processes
 //! - `holds`: keeps the holds of this host in line with its guests
 //! - `others`: the holds of guests outside libvirt
-//! - `resume`, `resize`, `freeze`: the only changes that XSAN makes to a guest by itself
+//! - `records`: reports the guests to the cluster; `orders` and `shutdown` carry out its orders
+//! - `pause`: stops protected guests that may restart elsewhere
+//! - `resume`, `resize`, `freeze`: the only changes that XSAN makes to other guests by itself
 //! - `pools`: starts xsan-pool and inactive pools
 //! - `findings`: reports problems to `health`
 //!
 //! Invariants
-//! - A guest changes only for an operator's command, and only if the format of its disk is known.
+//! - A guest changes only for an operator's command, such as `vm protect`, and only if the format of its disk is known.
 //! - No open of a volume that a guest holds already waits for libvirtd.
 
 mod admit;
@@ -20,11 +22,15 @@ pub mod freeze;
 mod holds;
 pub mod libvirt;
 pub mod messages;
+mod orders;
 mod others;
 mod owners;
+pub mod pause;
 mod pools;
+mod records;
 mod resize;
 mod resume;
+mod shutdown;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,7 +45,7 @@ use xsan_protocol::backoff::Backoff;
 pub use admit::Opener;
 
 use libvirt::{Helper, LibvirtError};
-use messages::{Host, Request};
+use messages::{Guest, Host, Request};
 use xsan_control_raft::handle::RaftHandle;
 use xsan_control_raft::peer::Nodes;
 use xsan_control_runtime::data_process::Link;
@@ -61,6 +67,8 @@ pub struct Guests {
     reports: watch::Sender<Option<Arc<Report>>>,
     /// Asks for a new report.
     refresh: Arc<Notify>,
+    /// The arrival of the last report whose guests are all recorded.
+    recorded: watch::Sender<Instant>,
     findings: Arc<findings::Findings>,
     enlarged: Arc<resize::Enlarged>,
 }
@@ -69,20 +77,37 @@ pub struct Guests {
 struct Report {
     host: Host,
     received: Instant,
+    /// Differs for each connection to libvirtd.
+    connection: u64,
+}
+
+impl Report {
+    fn all(&self) -> impl Iterator<Item = &Guest> {
+        self.host.guests.iter().chain(&self.host.stopped)
+    }
+
+    fn find(&self, uuid: &str) -> Option<&Guest> {
+        self.all().find(|guest| guest.uuid == uuid)
+    }
 }
 
 impl Guests {
     /// Creates the state. Nothing runs before [`Self::spawn`].
     pub fn new(handle: RaftHandle, link: Arc<Link>, nodes: Nodes, data_dir: PathBuf) -> Self {
         let (reports, refresh, findings) = (watch::Sender::new(None), Arc::default(), Arc::default());
-        Self { handle, link, nodes, data_dir, reports, refresh, findings, enlarged: Arc::default() }
+        let recorded = watch::Sender::new(Instant::now());
+        Self { handle, link, nodes, data_dir, reports, refresh, recorded, findings, enlarged: Arc::default() }
     }
 
     /// Starts the tasks that follow the guests.
     pub fn spawn(&self, tasks: &mut JoinSet<()>) {
         // The processes of guests are recognised without libvirt, too.
         tasks.spawn(self.clone().keep_holds().boxed());
+        tasks.spawn(self.clone().keep_paused().boxed());
+        tasks.spawn(self.clone().obey_shutdown().boxed());
         if libvirt::is_installed() {
+            tasks.spawn(self.clone().keep_records().boxed());
+            tasks.spawn(self.clone().keep_host().boxed());
             tasks.spawn(self.clone().watch_libvirt().boxed());
             tasks.spawn(self.clone().resume_paused().boxed());
             tasks.spawn(self.clone().follow_sizes().boxed());
@@ -90,6 +115,10 @@ impl Guests {
             tasks.spawn(self.clone().keep_pools().boxed());
             tasks.spawn(self.clone().check_disks().boxed());
         }
+    }
+
+    fn has_lease(&self) -> bool {
+        self.link.watch_lease().borrow().is_some_and(|until| xsan_control_raft::clock::now() < until)
     }
 
     fn report(&self) -> Option<Arc<Report>> {
@@ -124,10 +153,12 @@ impl Guests {
 
     async fn receive_reports(&self) -> Result<std::convert::Infallible, LibvirtError> {
         let mut helper = Helper::start(&Request::Watch).await?;
+        let mut connection = xsan_control_raft::clock::now().0;
         loop {
             tokio::select! {
                 host = helper.answer::<Option<Host>>() => {
-                    let report = host?.map(|host| Arc::new(Report { host, received: Instant::now() }));
+                    let report = host?.map(|host| Arc::new(Report { host, received: Instant::now(), connection }));
+                    connection += u64::from(report.is_none());
                     self.reports.send_replace(report);
                 }
                 () = self.refresh.notified() => helper.send("").await,

@@ -63,8 +63,12 @@ pub async fn change<T: DeserializeOwned>(_: Real, request: Request) -> Result<T,
 }
 
 pub(crate) async fn call<T: DeserializeOwned>(request: Request) -> Result<T, LibvirtError> {
-    let answer = async { Helper::start(&request).await?.answer().await };
-    tokio::time::timeout(WAIT, answer).await.map_err(|_| LibvirtError::Silent)?
+    tokio::time::timeout(WAIT, call_patiently(request)).await.map_err(|_| LibvirtError::Silent)?
+}
+
+/// Like `call`, for requests that copy the memory of a guest.
+pub(crate) async fn call_patiently<T: DeserializeOwned>(request: Request) -> Result<T, LibvirtError> {
+    Helper::start(&request).await?.answer().await
 }
 
 /// A running `xsan-libvirt`.

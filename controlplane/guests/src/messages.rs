@@ -28,6 +28,47 @@ pub enum Request {
     Definition {
         guest: String,
     },
+    /// `String`: the same with its passwords.
+    WholeDefinition {
+        guest: String,
+    },
+    /// `Vec<String>`: those of the needs that this host cannot meet.
+    Lacking {
+        needs: Vec<String>,
+    },
+    /// Defines a guest if there is `xml`, and ends its autostart.
+    Install {
+        guest: String,
+        xml: Option<String>,
+    },
+    /// Removes the definition and the managed save of a guest that does not run.
+    Undefine {
+        guest: String,
+    },
+    /// Refreshes pools that do not list these files yet.
+    FindFiles {
+        files: Vec<(String, String)>,
+    },
+    Start {
+        guest: String,
+        drops_save: bool,
+    },
+    /// Presses the power button, or makes a managed save.
+    Stop {
+        guest: String,
+        saves: bool,
+    },
+    /// Migrates a guest to the libvirtd at `uri`.
+    Migrate {
+        guest: String,
+        uri: String,
+        memory_uri: String,
+    },
+    /// Moves the UEFI variables of a guest to another file.
+    MoveVariables {
+        guest: String,
+        to: PathBuf,
+    },
     /// `bool`: whether the guest migrates away from this host.
     IsLeaving {
         guest: String,
@@ -77,10 +118,15 @@ pub enum Request {
     },
 }
 
-/// The started guests and the directory pools of a host.
+/// The guests and the directory pools of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
+    /// Those that have a QEMU.
     pub guests: Vec<Guest>,
+    #[serde(default)]
+    pub stopped: Vec<Guest>,
+    #[serde(default)]
+    pub memory_bytes: u64,
     pub pools: Vec<LibvirtPool>,
 }
 
@@ -94,7 +140,8 @@ pub struct LibvirtPool {
 }
 
 /// A guest of libvirt.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Guest {
     pub name: String,
     pub uuid: String,
@@ -102,19 +149,43 @@ pub struct Guest {
     pub id: u32,
     pub state: State,
     /// Whether libvirt continues it from a managed save at its next start.
-    #[serde(default)]
     pub has_saved_memory: bool,
+    /// Whether it has powered itself off, or an operator has stopped it. Otherwise it has crashed, or its host has booted.
+    pub was_stopped: bool,
+    pub is_persistent: bool,
+    pub has_autostart: bool,
+    pub memory_bytes: u64,
+    /// The UEFI variables count as a disk, with the name [`VARIABLES`].
     pub disks: Vec<Disk>,
+    /// Those of its next start, while it runs.
+    pub next_disks: Vec<Disk>,
+    /// The [`digest`] and the length of the XML for its next start.
+    pub definition: u64,
+    pub definition_bytes: usize,
+    pub needs: Vec<String>,
+    pub local_devices: Vec<String>,
+    /// Whether it has an emulated TPM.
+    pub has_tpm: bool,
+}
+
+/// The name of the disk that stands for the UEFI variables.
+pub const VARIABLES: &str = "nvram";
+
+pub fn digest(xml: &str) -> u64 {
+    xsan_protocol::checksum::crc64(xml.as_bytes())
 }
 
 /// The state of a guest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
+    #[default]
     ShutOff,
     /// Its QEMU may not exist yet.
     Starting,
     /// Paused on one of the two hosts of a migration.
     Migrating,
+    /// Paused while its memory is saved.
+    Saving,
     Running,
     Paused,
     Crashed,
@@ -126,7 +197,7 @@ impl State {
         match self {
             Self::ShutOff => "shut off",
             Self::Running => "running",
-            Self::Starting | Self::Migrating | Self::Paused => "paused",
+            Self::Starting | Self::Migrating | Self::Saving | Self::Paused => "paused",
             Self::Crashed => "crashed",
         }
     }
@@ -144,6 +215,9 @@ pub struct Disk {
     pub format: String,
     pub is_read_only: bool,
     pub is_shareable: bool,
+    /// A drive without a medium.
+    #[serde(default)]
+    pub is_empty: bool,
     /// Whether the guest pauses instead of getting an I/O error.
     pub pauses: bool,
     /// Whether QEMU connects again by itself, while requests wait.

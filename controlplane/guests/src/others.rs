@@ -73,8 +73,13 @@ impl Guests {
         if hold.origin() != HoldOrigin::Incoming {
             return Ok(());
         } else if self.handle.state().holds().sources_of(id, hold).next().is_some() {
-            let take =
-                TakeHold { volume: id.0, hold: Some(hold.clone()), joins: Vec::new(), has_arrived: true };
+            let take = TakeHold {
+                volume: id.0,
+                hold: Some(hold.clone()),
+                joins: Vec::new(),
+                has_arrived: true,
+                has_memory: false,
+            };
             self.handle.propose_and_apply(Command::TakeHold(take)).await?;
         }
         let mut states = self.handle.watch_state();

@@ -180,5 +180,5 @@ impl Guests {
 }
 
 const fn is_paused(guest: &Guest) -> bool {
-    matches!(guest.state, State::Paused | State::Migrating)
+    matches!(guest.state, State::Paused | State::Migrating | State::Saving)
 }

@@ -2,6 +2,7 @@
 //!
 //! Only `is_leaving` and `failed_disks` wait for the monitor of a guest.
 
+use std::collections::BTreeSet;
 use std::ffi::CStr;
 
 use roxmltree::{Document, Node};
@@ -11,19 +12,19 @@ use virt::error::{Error, ErrorNumber};
 use virt::storage_pool::StoragePool;
 use virt::storage_vol::StorageVol;
 use virt::sys;
-use xsan_control_guests::messages::{Disk, Guest, RAW, Source, State};
+use xsan_control_guests::messages::{Disk, Guest, RAW, Source, State, VARIABLES, digest};
 
-use crate::{Failure, pools};
+use crate::{Failure, needs, pools, runs};
 
 /// Errors of further disks are seen when the guest has been continued.
 const DISKS_MAX: usize = 64;
 /// libvirt's own limit for a chain of backing files.
 const CHAIN_MAX: usize = 200;
 
-/// Lists the guests that `flags` select.
-pub fn guests(connection: &Connect, flags: u32) -> Result<Vec<Guest>, Failure> {
+/// Lists all guests, also those that are shut off.
+pub fn guests(connection: &Connect) -> Result<Vec<Guest>, Failure> {
     let mut guests = Vec::new();
-    for found in connection.list_all_domains(flags)? {
+    for found in connection.list_all_domains(0)? {
         match guest(connection, &found, false) {
             // The guest has disappeared meanwhile.
             Err(Failure::Libvirt(error)) if error.code() == ErrorNumber::NoDomain => {}
@@ -35,26 +36,61 @@ pub fn guests(connection: &Connect, flags: u32) -> Result<Vec<Guest>, Failure> {
 
 /// `with_backing`: also finds backing files that the description of a guest lacks while it is shut off.
 pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result<Guest, Failure> {
-    let state = state(guest)?;
-    let mut disks = disks(connection, &guest.get_xml_desc(0)?)?;
-    let is_unknown = |disk: &&mut Disk| disk.format != RAW && disk.backing.is_empty();
+    let ((state, was_stopped), definition) = (state(guest)?, runs::definition(guest)?);
+    let (present, next) = (guest.get_xml_desc(0)?, Document::parse(&definition)?);
+    let live = Document::parse(&present)?;
+    let mut disks = images(connection, &live);
+    let is_unknown =
+        |disk: &&mut Disk| disk.format != RAW && disk.target != VARIABLES && disk.backing.is_empty();
     for disk in disks.iter_mut().filter(is_unknown).filter(|_| with_backing && state == State::ShutOff) {
         disk.backing = backing_files(connection, &disk.source)?;
     }
     let id = guest.get_id().filter(|_| state != State::ShutOff).unwrap_or_default();
     let has_saved_memory = state == State::ShutOff && guest.has_managed_save(0)?;
-    Ok(Guest { name: guest.get_name()?, uuid: guest.get_uuid_string()?, id, state, has_saved_memory, disks })
+    let is_persistent = guest.is_persistent()?;
+    let memory_kib = child(live.root_element(), "memory").and_then(|memory| memory.text()?.parse().ok());
+    let local_devices = BTreeSet::from_iter([&live, &next].into_iter().flat_map(needs::local_devices));
+    Ok(Guest {
+        name: guest.get_name()?,
+        uuid: guest.get_uuid_string()?,
+        id,
+        state,
+        has_saved_memory,
+        was_stopped,
+        is_persistent,
+        has_autostart: is_persistent && guest.get_autostart()?,
+        memory_bytes: memory_kib.unwrap_or(0_u64) << 10,
+        disks,
+        next_disks: if state == State::ShutOff { Vec::new() } else { images(connection, &next) },
+        definition: digest(&definition),
+        definition_bytes: definition.len(),
+        needs: needs::of(&next),
+        local_devices: Vec::from_iter(local_devices),
+        has_tpm: needs::has_tpm(&next),
+    })
 }
 
-fn state(guest: &Domain) -> Result<State, Error> {
-    Ok(match guest.get_state().map(|(state, reason)| (state, reason.cast_unsigned()))? {
+/// Also returns whether the guest was stopped on purpose.
+fn state(guest: &Domain) -> Result<(State, bool), Error> {
+    const ON_PURPOSE: [u32; 5] = [
+        sys::VIR_DOMAIN_SHUTOFF_SHUTDOWN,
+        sys::VIR_DOMAIN_SHUTOFF_DESTROYED,
+        sys::VIR_DOMAIN_SHUTOFF_SAVED,
+        sys::VIR_DOMAIN_SHUTOFF_FROM_SNAPSHOT,
+        // It has moved to a host without a node.
+        sys::VIR_DOMAIN_SHUTOFF_MIGRATED,
+    ];
+    let (state, reason) = guest.get_state().map(|(state, reason)| (state, reason.cast_unsigned()))?;
+    let state = match (state, reason) {
+        (sys::VIR_DOMAIN_PAUSED, sys::VIR_DOMAIN_PAUSED_SAVE) => State::Saving,
         (sys::VIR_DOMAIN_PAUSED, sys::VIR_DOMAIN_PAUSED_STARTING_UP) => State::Starting,
         (sys::VIR_DOMAIN_PAUSED, sys::VIR_DOMAIN_PAUSED_MIGRATION) => State::Migrating,
         (sys::VIR_DOMAIN_PAUSED | sys::VIR_DOMAIN_PMSUSPENDED, _) => State::Paused,
         (sys::VIR_DOMAIN_CRASHED, _) => State::Crashed,
         (sys::VIR_DOMAIN_SHUTOFF, _) => State::ShutOff,
         _ => State::Running,
-    })
+    };
+    Ok((state, state == State::ShutOff && ON_PURPOSE.contains(&reason)))
 }
 
 /// Whether the guest migrates away from this host.
@@ -68,7 +104,7 @@ pub fn is_leaving(guest: &Domain) -> Result<bool, Error> {
 /// Returns the names of the guest's disks that had an I/O error since the guest was last continued.
 pub fn failed_disks(guest: &Domain) -> Result<Vec<String>, Error> {
     const NONE: sys::virDomainDiskError = sys::virDomainDiskError { disk: std::ptr::null_mut(), error: 0 };
-    match state(guest)? {
+    match state(guest)?.0 {
         State::Paused => {}
         // Only the target of a migration refuses this call. It answers no question about disks until the end.
         State::Migrating if guest.get_job_info().is_ok() => {}
@@ -97,6 +133,36 @@ pub fn disks(connection: &Connect, xml: &str) -> Result<Vec<Disk>, Failure> {
     Ok(disk_elements(&document).filter_map(|found| disk(connection, found)).collect())
 }
 
+/// The disks and the UEFI variables.
+fn images(connection: &Connect, document: &Document<'_>) -> Vec<Disk> {
+    let variables = variables(connection, document).map(|source| Disk {
+        target: VARIABLES.to_owned(),
+        format: "pflash".to_owned(),
+        is_read_only: false,
+        is_shareable: false,
+        is_empty: false,
+        pauses: false,
+        reconnects: false,
+        source,
+        backing: Vec::new(),
+        mirror: None,
+    });
+    disk_elements(document).filter_map(|found| disk(connection, found)).chain(variables).collect()
+}
+
+/// Where a guest has its UEFI variables, if it has any.
+pub fn variables(connection: &Connect, document: &Document<'_>) -> Option<Source> {
+    let (root, os) = (document.root_element(), child(document.root_element(), "os")?);
+    let (nvram, loader) = (child(os, "nvram"), |name| child(os, "loader")?.attribute(name));
+    let path = nvram.and_then(|nvram| nvram.text()).map(str::trim).filter(|path| !path.is_empty());
+    let named = path.map(|path| Source::File(path.into())).or_else(|| source(connection, nvram?));
+    let has_variables = (os.attribute("firmware") == Some("efi") || loader("type") == Some("pflash"))
+        && loader("stateless") != Some("yes");
+    // libvirt before 9.2 chooses this path only when the guest starts.
+    let default = format!("/var/lib/libvirt/qemu/nvram/{}_VARS.fd", child(root, "name")?.text()?);
+    named.or_else(|| has_variables.then(|| Source::File(default.into())))
+}
+
 /// Other programs may keep elements of the same name in a guest's metadata.
 pub fn disk_elements<'a, 'input>(document: &'a Document<'input>) -> impl Iterator<Item = Node<'a, 'input>> {
     let devices = child(document.root_element(), "devices");
@@ -123,6 +189,9 @@ fn disk(connection: &Connect, disk: Node<'_, '_>) -> Option<Disk> {
         format: format.to_owned(),
         is_read_only: has("readonly"),
         is_shareable: has("shareable"),
+        is_empty: child(disk, "source").is_none_or(|source| {
+            source.attributes().all(|one| ["index", "startupPolicy"].contains(&one.name()))
+        }),
         pauses: driver("error_policy") == Some("stop"),
         reconnects: reconnect.is_some_and(|element| element.attribute("enabled") != Some("no")),
         source: source(connection, disk).unwrap_or(Source::Other),

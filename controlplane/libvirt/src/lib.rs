@@ -18,7 +18,9 @@ use xsan_control_guests::messages::{Answer, Request};
 mod describe;
 mod disk;
 mod freeze;
+mod needs;
 mod pools;
+mod runs;
 mod watch;
 
 /// Used by xsan-control to reach this host's libvirtd. LIBVIRT_DEFAULT_URI chooses another one.
@@ -60,7 +62,7 @@ fn run(request: Request) -> Result<(), Failure> {
     let connection = &Connection::open()?.0;
     match request {
         Request::Watch => unreachable!("handled above"),
-        Request::List => answer(describe::guests(connection, 0)?),
+        Request::List => answer(describe::guests(connection)?),
         Request::Describe { guest, with_backing } => {
             let found = find(connection, &guest)?;
             answer(found.map(|guest| describe::guest(connection, &guest, with_backing)).transpose()?)
@@ -68,6 +70,24 @@ fn run(request: Request) -> Result<(), Failure> {
         Request::Definition { guest } => {
             let flags = virt::sys::VIR_DOMAIN_XML_INACTIVE;
             answer(existing(connection, &guest)?.get_xml_desc(flags)?)
+        }
+        Request::WholeDefinition { guest } => answer(runs::definition(&existing(connection, &guest)?)?),
+        Request::Lacking { needs } => {
+            answer(Vec::from_iter(needs.into_iter().filter(|need| !needs::is_met(connection, need))))
+        }
+        Request::Install { guest, xml } => runs::install(connection, &guest, xml.as_deref()).and_then(answer),
+        Request::Undefine { guest } => runs::undefine(connection, &guest).and_then(answer),
+        Request::FindFiles { files } => runs::find_files(connection, &files).and_then(answer),
+        Request::Start { guest, drops_save } => runs::start(connection, &guest, drops_save).and_then(answer),
+        Request::Stop { guest, saves } => {
+            let guest = existing(connection, &guest)?;
+            answer(if saves { guest.managed_save(0) } else { guest.shutdown() }.map(drop)?)
+        }
+        Request::Migrate { guest, uri, memory_uri } => {
+            runs::migrate(connection, &guest, &uri, &memory_uri).and_then(answer)
+        }
+        Request::MoveVariables { guest, to } => {
+            runs::move_variables(connection, &guest, &to).and_then(answer)
         }
         Request::IsLeaving { guest } => answer(describe::is_leaving(&existing(connection, &guest)?)?),
         Request::FailedDisks { guest } => answer(describe::failed_disks(&existing(connection, &guest)?)?),

@@ -1,4 +1,4 @@
-//! Reports the started guests and the pools of this host: after each event of libvirt, and when xsan-control asks.
+//! Reports the guests and the pools of this host: after each event of libvirt, and when xsan-control asks.
 //!
 //! No report waits for the monitor of a guest, or for a pool. So one that hangs hides no guest.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 use virt::connect::Connect;
 use virt::error::Error;
 use virt::{event, sys};
-use xsan_control_guests::messages::Host;
+use xsan_control_guests::messages::{Host, State};
 
 use crate::{Connection, Failure, answer, describe, pools};
 
@@ -113,9 +113,11 @@ fn register(connection: &Connect, id: sys::virDomainEventID) -> Result<i32, Erro
 
 /// Reports until the connection breaks. A failed look reports nothing, because a missing guest would lose its holds.
 fn report(connection: &Connect) -> Result<(), Failure> {
+    let memory_bytes = connection.get_node_info().map_or(0, |info| info.memory << 10);
     while connection.is_alive().unwrap_or(false) {
-        if let Ok(guests) = describe::guests(connection, sys::VIR_CONNECT_LIST_DOMAINS_ACTIVE) {
-            answer(Some(Host { guests, pools: pools::known() }))?;
+        if let Ok(all) = describe::guests(connection) {
+            let (stopped, guests) = all.into_iter().partition(|guest| guest.state == State::ShutOff);
+            answer(Some(Host { guests, stopped, memory_bytes, pools: pools::known() }))?;
             POOLS.wake();
         }
         if connection.is_alive().unwrap_or(false) {

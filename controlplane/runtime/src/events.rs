@@ -22,10 +22,13 @@
 //! - Events in Raft: each event would add a commit while groups are reconfigured, and need a quorum.
 //! - An immediate save of each event: its flush would delay those of Raft's log.
 
+mod guests;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use xsan_control_core::lease::Health;
 use xsan_control_core::state::distrust::Distrust;
+use xsan_control_core::state::guests::Guests;
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_protocol::ids::{GroupId, MapVersion, NodeId, StoreId, VolumeId};
 use xsan_protocol::map::Group;
@@ -144,6 +147,7 @@ struct ObservedNode {
 #[derive(Debug, Default)]
 pub struct Observer {
     distrust: Option<Distrust>,
+    guests: Guests,
     nodes: Option<BTreeMap<NodeId, ObservedNode>>,
     /// The state whose groups were last compared.
     version: Option<MapVersion>,
@@ -226,6 +230,9 @@ impl Observer {
                 (None, Some(_)) => record(unix_ms, &seen, "node-joined", "joined the cluster", log),
                 (None, None) => {}
             }
+            if before.is_some_and(|before| before.up != Some(false)) && seen.up == Some(false) {
+                guests::on_node_down(unix_ms, state, node.id, log);
+            }
             nodes.insert(node.id, seen);
         }
         for (id, seen) in earlier.iter().flatten() {
@@ -238,6 +245,12 @@ impl Observer {
         let earlier = self.version.replace(state.version());
         if earlier != Some(state.version()) {
             look_at_schedules(unix_ms, state, earlier.unwrap_or(state.version()), log);
+            guests::compare(
+                unix_ms,
+                &std::mem::replace(&mut self.guests, state.guests().clone()),
+                state,
+                log,
+            );
             self.look_at_links(unix_ms, state, log);
             self.look_at_losses(unix_ms, state, log);
             self.look_at_learners(unix_ms, state, health, log);

@@ -245,6 +245,7 @@ errors! {
     396 PeerAwaited         Backoff "the cluster has just started, and asks the peer whether it has taken over the mirror" "try again; the wait ends with the peer's answer, or after a minute";
     397 TenantFull          Never   "the quota of its prefix is used up" "xsan-cli quota list shows the use; delete or trim data, or let an operator raise the quota with xsan-cli quota set";
     398 NameReused          Never   "another thing has taken the name since the dry run" "close the dialog, look at the new one, and choose the action again";
+    399 GuestRefused        Never   "the state of the guest does not allow it" "follow the message; xsan-cli vm info shows the state";
 }
 
 impl Code {

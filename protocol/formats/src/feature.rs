@@ -122,6 +122,8 @@ impl FeatureLevel {
     pub const PASSING_SHORTAGES: Self = Self::WHOLE_COPIES;
     /// A cluster can have `VOLUMES_MAX` volumes and snapshots.
     pub const MANY_SNAPSHOTS: Self = Self::WHOLE_COPIES;
+    /// The cluster records guests, and restarts the protected ones. A managed save keeps its holds.
+    pub const GUESTS: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

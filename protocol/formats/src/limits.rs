@@ -74,6 +74,8 @@ pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
 pub const SERIAL_BYTES_MAX: usize = 20;
 /// Maximum number of guests that hold one volume.
 pub const HOLDS_MAX: usize = 4096;
+/// Guests of libvirt that the cluster records.
+pub const GUESTS_MAX: usize = 8192;
 /// Maximum number of object stores and file systems together.
 pub const OBJECT_STORES_MAX: usize = 64;
 /// The space that the metadata volume of a new object store or file system takes, of one replica.

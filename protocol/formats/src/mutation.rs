@@ -53,6 +53,11 @@ macro_rules! mutations {
                 self as usize >= Self::BaseDropped as usize && !self.is_of_services()
             }
 
+            /// Whether the bug is in the restarts of guests, which the tests of the leader simulate.
+            pub const fn is_of_guests(self) -> bool {
+                matches!(self, Self::RestartUnfenced | Self::RestartBeforePause | Self::LeaseDuringRestart)
+            }
+
             /// Whether the bug shows only in a file system.
             pub const fn is_of_files(self) -> bool {
                 self as usize >= Self::DelegationIgnored as usize
@@ -88,6 +93,9 @@ mutations! {
     KeptWithoutBound: "the primary keeps entries for slow learners without a limit",
     PreviousVersionIgnored: "a write of part of a unit marks it as current although its other pages are outdated",
     ChecksumIgnored: "a read does not check the data against its checksum",
+    RestartUnfenced: "a guest restarts on another host, and its old run keeps its volumes",
+    RestartBeforePause: "a guest restarts on another host before its old host has paused it",
+    LeaseDuringRestart: "a node gets a lease while the restart of its guests is being committed",
     DamageLeft: "destage neither repairs nor reports damaged pages in the journal",
     JournalOutOfOrder: "a journal batch counts as durable before all earlier batches are",
     TornBatchReplayed: "replay applies a batch whose data does not match its checksums",

@@ -17,6 +17,7 @@ macro_rules! without_secret {
 without_secret! {
     BackupPlan { name, volumes, repository, node, every_ms, keep }
     BeatKey { run }
+    GuestProtection { priority, apart_from }
     NvmeHost { id, name, nqn, networks, controllers, active, volumes }
     PeerToken {}
     Webhook { name }

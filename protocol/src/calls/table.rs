@@ -143,6 +143,26 @@ cluster! {
     /// Takes snapshots of all volumes of a guest on the host of the node that answers.
     SnapshotGuest: Operator changes Once, needs POLICIES "volumes can have snapshots",
         sdk[snapshot_guest(guest: &str, snapshot: &str) -> SnapshotGuestReply];
+    /// Returns the record of the guest with this name or UUID.
+    GetGuest: Viewer other Read, needs GUESTS "the cluster records guests",
+        sdk[get_guest(guest: &str) -> Guest];
+    /// Begins, changes or ends the protection of a guest.
+    ProtectGuest: Operator changes Repeatable, needs GUESTS "guests can be protected",
+        sdk[protect_guest(request) -> Guest];
+    /// Orders the start of a guest. An empty `node` lets the cluster choose.
+    StartGuest: Operator changes Repeatable, needs GUESTS "the cluster starts guests",
+        sdk[start_guest(guest: &str, node: &str) -> Guest];
+    /// Orders live migrations.
+    MoveGuests: Operator changes Repeatable, needs GUESTS "the cluster moves guests",
+        plans[dry_run],
+        sdk[move_guests(request) -> Vec<GuestMove> = moves];
+    /// Orders the shutdown of the cluster, or announces that of the asked node's host.
+    ShutDown: Operator changes Repeatable, needs GUESTS "shutdowns are ordered",
+        plans[dry_run],
+        sdk[shut_down(request) -> ShutDownReply];
+    /// Records the clean stop of the asked node, and names the hosts that still need it.
+    PrepareStop: Node other Repeatable,
+        sdk[prepare_stop() -> PrepareStopReply];
     /// Locks bytes of a file for a program on the host of the asked node. Returns the locks that refuse it.
     /// Waits some seconds if the host of such a lock seems to be dead.
     LockFile: Operator other Repeatable, needs POLICIES "files of libvirt pools can be locked",

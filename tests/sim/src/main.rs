@@ -176,6 +176,7 @@ fn main() -> ExitCode {
                 .iter()
                 .copied()
                 .filter(|one| !one.needs_every_crash() && !one.is_of_services() && !one.is_of_mirrors())
+                .filter(|one| !one.is_of_guests())
                 .collect();
         }
         return find_mutations(&campaign, &mutations);

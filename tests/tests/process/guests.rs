@@ -23,6 +23,8 @@ mod formats;
 mod mirrors;
 #[path = "guests/nvme.rs"]
 mod nvme;
+#[path = "guests/restarts.rs"]
+mod restarts;
 #[path = "guests/server.rs"]
 mod server;
 

@@ -17,7 +17,7 @@ use hosts::{Console, DEADLINE, Host, Network};
 use transcript::{Step, block_lines, steps};
 
 #[path = "quick_start/hosts.rs"]
-mod hosts;
+pub mod hosts;
 #[path = "quick_start/transcript.rs"]
 mod transcript;
 

@@ -44,6 +44,12 @@ pub enum ClusterCommand {
     /// Save the state of the cluster. With it and their devices, nodes that have all lost their data directories return
     #[command(after_help = backup::HELP)]
     Backup(backup::BackupOptions),
+    /// Shut down all virtual machines that use volumes, then stop all nodes. At their next start, the virtual machines return
+    #[command(
+        after_help = "Examples:\n  xsan-cli cluster shutdown --dry-run\n  xsan-cli cluster shutdown --yes\n\n\
+        A virtual machine that does not shut down within 2 minutes is saved. The hosts stay on."
+    )]
+    Shutdown(super::vm::orders::ShutdownOptions),
     /// Show or finish an upgrade of all nodes to a new release
     Upgrade {
         #[command(subcommand)]
@@ -114,6 +120,13 @@ pub enum Setting {
         #[arg(value_parser = interval)]
         value: Duration,
     },
+    /// Set how long a node must be without a lease before its protected virtual machines restart elsewhere. They pause at half
+    #[command(after_help = "Example:\n  xsan-cli cluster set guest-restart-delay 2min")]
+    GuestRestartDelay {
+        /// Time, from 10s to 1h
+        #[arg(value_parser = interval)]
+        value: Duration,
+    },
     /// Set the time between two scrubs of each group, which compare its replicas
     #[command(
         after_help = "Examples:\n  xsan-cli cluster set scrub-interval 12h\n  xsan-cli cluster set scrub-interval off"
@@ -169,11 +182,15 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
                 // A node of an older release would ignore it.
                 client.require_level(FeatureLevel::BUCKET_RULES, "setting public-access").await?;
             }
+            if matches!(setting, Setting::GuestRestartDelay { .. }) {
+                client.require_level(FeatureLevel::GUESTS, "setting guest-restart-delay").await?;
+            }
             let settings = client.change_settings(change(&setting)).await?;
             Ok(if as_json { json(SettingsView::of(&settings)) } else { show::settings(&settings) })
         }
         ClusterCommand::Secure(options) => secure::secure(client, options, as_json).await,
         ClusterCommand::Backup(options) => backup::run(client, &options, as_json).await,
+        ClusterCommand::Shutdown(options) => super::vm::orders::shut_down(client, options, as_json).await,
         ClusterCommand::Rotate => secure::rotate(client, as_json).await,
         ClusterCommand::Authority => secure::authority(client, as_json).await,
         ClusterCommand::Upgrade { command } => upgrade::run(client, command, as_json).await,
@@ -192,6 +209,7 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),
         Setting::LinkTrustDelay { value } => change.link_trust_delay_ms = Some(ms(value)),
         Setting::GroupCountDelay { value } => change.group_count_delay_ms = Some(ms(value)),
+        Setting::GuestRestartDelay { value } => change.guest_restart_delay_ms = Some(ms(value)),
         Setting::HomeDelay { value } => change.home_delay_ms = Some(ms(value)),
         Setting::ScrubInterval { value } => change.scrub_interval_ms = Some(ms(value)),
         Setting::DeepScrubInterval { value } => change.deep_scrub_interval_ms = Some(ms(value)),

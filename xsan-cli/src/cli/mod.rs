@@ -342,7 +342,7 @@ async fn run(args: Args) -> Result<Shown, Failure> {
         Command::Network { command } => return network::run(client, command, as_json).await,
         Command::Scrub { command } => scrub::run(client, command, as_json).await?,
         Command::Libvirt { command } => libvirt::run(client, command, as_json).await?,
-        Command::Vm { command } => vm::run(client, command, as_json).await?,
+        Command::Vm { command } => return vm::run(client, command, as_json).await,
         Command::Stats { command } => stats::run(client, command, as_json).await?,
         Command::Backup { command } => return backup::run(client, command, as_json).await,
         Command::Quota { command } => quota::run(client, command, as_json).await?,

@@ -7,8 +7,10 @@ use xsan_client::view::node::{NodeView, PlanView};
 use xsan_common::config::size;
 use xsan_common::process::exit;
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
-use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest, Voting};
+use xsan_protocol::proto::move_guests_request::Guests;
+use xsan_protocol::proto::{NodePlan, PlanJoinRequest, SetMaintenanceRequest, ShutDownRequest, Voting};
 
+use super::vm::orders::{MoveOptions, move_guests};
 use super::wait::WaitOption;
 use crate::failure::{About, Failure, Shown};
 use crate::text::count;
@@ -55,6 +57,26 @@ pub enum NodeCommand {
         #[command(flatten)]
         wait: WaitOption,
     },
+    /// Move all running virtual machines of a node to other hosts, by live migration
+    #[command(after_help = "Examples:\n  xsan-cli node evacuate node-002 --dry-run\n  \
+        xsan-cli node evacuate node-002\n  xsan-cli node evacuate node-002 --back\n\n\
+        The migrations go on if the command ends. Run it again to wait for them.")]
+    Evacuate {
+        /// Name of the node, or its number
+        id: String,
+        /// Move the virtual machines that were evacuated from this node back to it
+        #[arg(long)]
+        back: bool,
+        /// Move the others if some virtual machines cannot move
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Tell the cluster that this host shuts down. The unit xsan-shutdown runs this before the virtual machines stop
+    #[command(after_help = "Example:\n  xsan-cli node announce-shutdown\n\n\
+        Its protected virtual machines return when the node starts again. Until then, none starts here.")]
+    AnnounceShutdown,
     /// Choose whether a node should be one of the voters, whose majority the cluster needs
     #[command(
         after_help = "Examples:\n  xsan-cli node vote witness prefer\n  xsan-cli node vote laptop never"
@@ -172,6 +194,20 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
             match as_json {
                 true => json(NodeView::of(&client.get_node(&id).await.about("node", &id)?)),
                 false => format!("node {id} {effect}; xsan-cli node info shows whether it is a voter"),
+            }
+        }
+        NodeCommand::Evacuate { id, back, force, options } => {
+            let guests = if back { Guests::BackToNode(id) } else { Guests::FromNode(id) };
+            return move_guests(client, (guests, String::new(), force), options, as_json).await;
+        }
+        NodeCommand::AnnounceShutdown => {
+            let guests = client.shut_down(ShutDownRequest::default()).await?.guests;
+            match as_json {
+                true => json(serde_json::json!({ "guests": guests })),
+                false => format!(
+                    "the shutdown is announced; {} here",
+                    count(guests.len() as u64, "running virtual machine")
+                ),
             }
         }
         NodeCommand::Approve(options) => approval::run(client, options, as_json).await?,

@@ -222,6 +222,7 @@ mod tests {
                 scrub_weight: 1,
                 home_delay_ms: 3_600_000,
                 link_trust_delay_ms: 30_000,
+                guest_restart_delay_ms: 0,
                 group_count_delay_ms: Some(3_600_000),
                 blocks_public_access: false,
             }),

@@ -1,22 +1,74 @@
 //! `xsan-cli vm`: the guests of libvirt, and their volumes.
 
+pub mod orders;
+
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::vm::{VmSnapshotView, VmView, mode_name};
 use xsan_common::logging::output::escape;
-use xsan_protocol::proto::{AttachDiskRequest, HoldStatus, ListGuestsReply};
+use xsan_protocol::proto::move_guests_request::Guests;
+use xsan_protocol::proto::{
+    AttachDiskRequest, GuestPriority, HoldStatus, ListGuestsReply, ProtectGuestRequest,
+};
 
 use super::snapshot;
-use crate::failure::{About, Failure};
-use crate::text::{Text, join, table};
+use crate::failure::{About, Failure, Shown};
+use crate::text::{Text, join, table, yes_or_no};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum VmCommand {
     /// List the virtual machines of all hosts that use volumes
     #[command(after_help = "Example:\n  xsan-cli vm list")]
     List,
+    /// Show what the cluster knows about a virtual machine, also while its host is down
+    #[command(after_help = "Example:\n  xsan-cli vm info web-7")]
+    Info {
+        /// Name or UUID of the virtual machine
+        vm: String,
+    },
+    /// Let a virtual machine restart on another host when its host dies
+    #[command(after_help = "Examples:\n  xsan-cli vm protect web-7\n  \
+        xsan-cli vm protect web-7 --priority high --apart-from web-8\n\n\
+        All its disks must be volumes. The cluster keeps its definition, and replaces its autostart.\n\
+        It pauses while its node has no lease. To move UEFI variables to a pool, it must be shut off once.")]
+    Protect {
+        /// Name or UUID of the virtual machine
+        vm: String,
+        /// Higher priorities restart first. Default: the earlier one, or normal
+        #[arg(long, value_enum, ignore_case = true)]
+        priority: Option<Priority>,
+        /// Restart it on another host than these virtual machines, if one has room. Replaces the earlier ones
+        #[arg(long, value_name = "VM", value_delimiter = ',')]
+        apart_from: Vec<String>,
+    },
+    /// End the protection of a virtual machine. It keeps running
+    #[command(after_help = "Example:\n  xsan-cli vm unprotect web-7")]
+    Unprotect {
+        /// Name or UUID of the virtual machine
+        vm: String,
+    },
+    /// Start a virtual machine, from any host. Only a protected one can start on another host than its own
+    #[command(after_help = "Examples:\n  xsan-cli vm start web-7\n  xsan-cli vm start web-7 --on node-002")]
+    Start {
+        /// Name or UUID of the virtual machine
+        vm: String,
+        /// The node on whose host it starts. Default: its own host, or the best one if that is down
+        #[arg(long, value_name = "NODE")]
+        on: Option<String>,
+    },
+    /// Move a running virtual machine to another host, by libvirt's live migration
+    #[command(after_help = "Example:\n  xsan-cli vm move web-7 --to node-002")]
+    Move {
+        /// Name or UUID of the virtual machine
+        vm: String,
+        /// The node of the new host. Default: the best one
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        #[command(flatten)]
+        options: orders::MoveOptions,
+    },
     /// Attach a volume to a virtual machine on this host, also while it runs
     #[command(after_help = "Examples:\n  xsan-cli vm attach web-7 vm-1\n  \
         xsan-cli vm attach web-7 vm-1 --bus vhost-user\n\n\
@@ -69,6 +121,13 @@ pub enum VmCommand {
     },
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Priority {
+    High,
+    Normal,
+    Low,
+}
+
 /// How a virtual machine reaches a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Bus {
@@ -88,8 +147,34 @@ impl Bus {
 }
 
 /// Runs a command, and returns its output.
-pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> Result<String, Failure> {
-    match command {
+pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> Result<Shown, Failure> {
+    let text: Result<String, Failure> = match command {
+        VmCommand::Info { vm } => {
+            Ok(orders::show(&client.get_guest(&vm).await.about("guest", &vm)?, as_json))
+        }
+        VmCommand::Protect { vm, priority, apart_from } => {
+            let priority = priority.map(|priority| match priority {
+                Priority::High => GuestPriority::High.into(),
+                Priority::Normal => GuestPriority::Normal.into(),
+                Priority::Low => GuestPriority::Low.into(),
+            });
+            let request = ProtectGuestRequest { guest: vm.clone(), is_protected: true, priority, apart_from };
+            Ok(orders::show(&client.protect_guest(request).await.about("guest", &vm)?, as_json))
+        }
+        VmCommand::Unprotect { vm } => {
+            let request = ProtectGuestRequest { guest: vm.clone(), ..ProtectGuestRequest::default() };
+            Ok(orders::show(&client.protect_guest(request).await.about("guest", &vm)?, as_json))
+        }
+        VmCommand::Start { vm, on } => orders::start(client, &vm, &on.unwrap_or_default(), as_json).await,
+        VmCommand::Move { vm, to, options } => {
+            return orders::move_guests(
+                client,
+                (Guests::Guest(vm), to.unwrap_or_default(), false),
+                options,
+                as_json,
+            )
+            .await;
+        }
         VmCommand::List => {
             let found = client.list_guests().await?;
             Ok(if as_json { json(Vec::from_iter(found.guests.iter().map(VmView::of))) } else { list(&found) })
@@ -127,7 +212,7 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
             let taken = client.snapshot_guest(&vm, &name).await.about("guest", &vm)?;
             let is_frozen = taken.not_frozen.is_empty();
             if as_json {
-                return Ok(json(VmSnapshotView::of(&vm, &taken)));
+                return Ok(json(VmSnapshotView::of(&vm, &taken)).into());
             }
             let mut list = snapshot::list(&taken.snapshots);
             if !taken.left_out.is_empty() {
@@ -144,18 +229,25 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
                 ),
             })
         }
-    }
+    };
+    text.map(Shown::from)
 }
 
 /// Returns a text such as `web-7 at node-001 (exclusive)`.
 pub(super) fn hold_text(status: &HoldStatus) -> String {
     let hold = status.hold.clone().unwrap_or_default();
     let mode = match (hold.is_lost, hold.has_left) {
+        (true, _) if hold.is_saved => "lost; remove its managed save",
         (true, true) => "lost; it has migrated",
         (true, false) => "lost; end this guest",
         (false, _) => mode_name(hold.mode()),
     };
-    format!("{} at {} ({mode})", hold.guest, status.node)
+    format!(
+        "{} at {} ({mode}{})",
+        hold.guest,
+        status.node,
+        if hold.is_saved && !hold.is_lost { ", saved" } else { "" }
+    )
 }
 
 fn list(found: &ListGuestsReply) -> String {
@@ -170,6 +262,7 @@ fn list(found: &ListGuestsReply) -> String {
                 disk.bus.clone(),
                 disk.format.clone(),
                 join(&disk.backing),
+                yes_or_no(guest.status.as_ref().is_some_and(|status| status.is_protected)).to_owned(),
             ]
         })
     });
@@ -182,11 +275,12 @@ fn list(found: &ListGuestsReply) -> String {
         Text("BUS"),
         Text("FORMAT"),
         Text("BACKING"),
+        Text("PROTECTED"),
     ];
     let mut text = table(&columns, rows);
     for silent in &found.silent {
         text.push_str(&format!(
-            "\nVirtual machines on {} are unknown: {}",
+            "\nThe present state of virtual machines on {} is unknown: {}",
             silent.node,
             escape(&silent.reason)
         ));

@@ -403,10 +403,19 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         VolumeCommand::Delete { name, yes } => {
             let name = name.get();
             questions::before_delete(client, name, yes).await?;
-            let snapshots =
-                once_closed(|| client.delete_volume_and_list(name)).await.about("volume", name)?;
+            let deleted = once_closed(|| client.delete_volume_and_report(name)).await;
+            let xsan_protocol::proto::DeleteVolumeReply { snapshots, guests } =
+                deleted.about("volume", name)?;
+            for guest in &guests {
+                let guest = xsan_common::logging::output::escape(guest);
+                note(format_args!(
+                    "note: volume {name} was a disk of guest {guest}, which no longer starts with it"
+                ));
+            }
             Ok(match (as_json, snapshots.is_empty()) {
-                (true, _) => json(serde_json::json!({ "deleted": name, "snapshots": snapshots })),
+                (true, _) => {
+                    json(serde_json::json!({ "deleted": name, "snapshots": snapshots, "guests": guests }))
+                }
                 (false, true) => format!("volume {name} deleted"),
                 (false, false) => {
                     format!("volume {name} deleted, with its scheduled snapshots: {}", join(snapshots))

@@ -264,6 +264,7 @@ pub async fn local_guests(context: &Context) -> proto::ListGuestsReply {
         state: guest.state.name().to_owned(),
         disks: paths.describe(state.map(), guest),
         has_saved_memory: guest.has_saved_memory,
+        status: None,
     });
     let guests = guests.filter(|guest| !guest.disks.is_empty()).collect();
     proto::ListGuestsReply { guests, silent: Vec::new() }

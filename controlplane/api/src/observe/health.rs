@@ -34,6 +34,8 @@ const UP: &str = "up";
 const DOWN: &str = "down";
 const RESEED_REMEDY: &str = "run xsan-node --restore there, with the same file; if a node cannot return, continue without it with xsan-node --recover";
 const STANDBY_REMEDY: &str = "wait for the mirror's next point, which has all data; the earlier points keep the damage until they expire, or until xsan-cli mirror forget";
+const SAVE_REMEDY: &str =
+    "its saved memory no longer fits the disk; run virsh managedsave-remove on that host";
 const DOMAIN_REMEDY: &str = "give a node of another failure domain a vote, with xsan-cli node vote NODE prefer; start it first if it is down";
 const STUCK_REMEDY: &str =
     "repair or thaw the file system of its data directory; until then, its vote does not count";
@@ -76,6 +78,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     for (check, object, message) in [
         clocks::findings(survey),
         links::findings(survey),
+        super::guests::findings(survey),
         super::nvme::findings(survey),
         super::mirrors::findings(survey),
     ]
@@ -556,7 +559,7 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
         let attached: Vec<String> = volumes
             .filter(|volume| {
                 volume.attached_nodes.contains(&id)
-                    || survey.state.holds().valid(volume.id).any(|hold| hold.node == id.0)
+                    || survey.state.holds().valid(volume.id).any(|hold| hold.node == id.0 && !hold.is_saved)
             })
             .map(|volume| volume_label(&volume.name))
             .collect();
@@ -623,8 +626,10 @@ fn check_guests(survey: &Survey, node: NodeId, findings: &[proto::HostFinding], 
     }
     for (volume, hold) in survey.state.holds().at(node).filter(|(_, hold)| hold.is_lost && !hold.has_left) {
         let volume = survey.state.map().volumes.get(&volume).map_or("", |volume| &volume.name);
-        let message = format!("at {host}: it has lost volume {volume}");
-        found.add(Check::GuestReplaced, format!("guest {}", hold.guest), message);
+        let (object, message) =
+            (format!("guest {}", hold.guest), format!("at {host}: it has lost volume {volume}"));
+        let remedy = if hold.is_saved { SAVE_REMEDY } else { Check::GuestReplaced.remedy() };
+        found.add_with_remedy(Check::GuestReplaced, object, message, remedy);
     }
 }
 

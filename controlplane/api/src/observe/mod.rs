@@ -13,6 +13,7 @@ pub mod fit;
 pub mod footprint;
 pub mod forecast;
 mod group_count;
+pub mod guests;
 mod health;
 pub mod history;
 pub mod keepers;

@@ -55,13 +55,14 @@ fn stopped_groups(survey: &Survey, node: &Node) -> Vec<GroupId> {
 fn effects(survey: &Survey, node: &Node, stopped: &[GroupId]) -> proto::NodePlan {
     let (state, id) = (&survey.state, node.id);
     let open = state.map().volumes.values().filter(|volume| {
-        let is_held = || state.holds().valid(volume.id).any(|hold| hold.node == id.0);
+        let is_held = || state.holds().valid(volume.id).any(|hold| hold.node == id.0 && !hold.is_saved);
         !is_internal(&volume.name) && (volume.attached_nodes.contains(&id) || is_held())
     });
     proto::NodePlan {
         groups_stopped: count(stopped.len()),
         groups_at_risk: at_risk_without(survey, id),
         volumes_open: open.map(|volume| volume.name.clone()).collect(),
+        guests: super::guests::running_at(state, id),
         ..plan(survey, node)
     }
 }

@@ -11,6 +11,7 @@ use super::CHANGES_MAX;
 use super::claims::Claims;
 use super::freeze::Freezes;
 use super::group_count::GroupCounts;
+use super::guests::Restarts;
 use super::homes::Homes;
 use super::links::Links;
 use super::locks::LockClaims;
@@ -51,6 +52,7 @@ impl Decision {
             self.deciders.decide(self.now, state, &mut self.leases, &mut self.proposals, slow, contacts);
         if !self.leases.is_cut_off(self.now, state) {
             self.commands.extend(paths::decide(self.now, state, &self.leases));
+            self.commands.extend(self.deciders.restarts.decide(self.now, state, &mut self.leases, contacts));
         }
     }
 }
@@ -66,6 +68,7 @@ pub(super) struct Deciders {
     lock_claims: LockClaims,
     links: Links,
     homes: Homes,
+    restarts: Restarts,
     group_counts: GroupCounts,
     merges: Merges,
     services: Services,

@@ -5,12 +5,13 @@
 //! Invariants
 //! - Each term has its own lease table. A new leader starts with an empty one and the grace time.
 //! - Nodes that a decision treats as gone get no lease until `on_committed`.
-//! - Changes of groups are dropped if such a node got a lease while they were planned.
+//! - Changes of groups and restarts of guests are dropped if such a node got a lease while they were planned.
 
 mod claims;
 mod decision;
 mod freeze;
 pub mod group_count;
+pub mod guests;
 mod homes;
 mod links;
 mod locks;
@@ -196,7 +197,10 @@ impl Term {
         self.was_overtaken = leases.held().iter().any(is_back);
         if self.was_overtaken {
             commands.retain(|command| {
-                !matches!(command, Command::ReconfigureGroups(_) | Command::ChangeKeepers(_))
+                !matches!(
+                    command,
+                    Command::ReconfigureGroups(_) | Command::ChangeKeepers(_) | Command::ChangeGuest(_)
+                )
             });
         } else {
             self.leases.hold(leases.held().clone());

@@ -207,10 +207,15 @@ impl LeaseTable {
             && 2 * in_touch <= voters().count()
     }
 
+    /// The earliest time since which a node has had no lease, although this leader could grant them.
+    pub fn unleased_since(&self, node: NodeId) -> BootTime {
+        let until = self.nodes.get(&node).map_or(BootTime(0), |entry| entry.until);
+        until.max(self.grace_until).max(self.lacked_quorum)
+    }
+
     /// Whether a node that was heard has had no lease for `HOST_SILENT`, although this leader could grant them.
     pub fn has_lapsed(&self, now: BootTime, node: NodeId) -> bool {
-        let since = |entry: &Entry| entry.until.max(self.grace_until).max(self.lacked_quorum);
-        self.nodes.get(&node).is_some_and(|entry| now.since(since(entry)) >= HOST_SILENT)
+        self.nodes.contains_key(&node) && now.since(self.unleased_since(node)) >= HOST_SILENT
     }
 
     pub fn health(&self, now: BootTime, node: NodeId, registered: Option<Incarnation>) -> Health {

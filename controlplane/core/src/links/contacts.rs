@@ -65,6 +65,7 @@ pub struct Contacts {
     own: NodeId,
     resign_wait: Duration,
     nodes: BTreeMap<NodeId, Contact>,
+    first_beat: Option<BootTime>,
     outdone_since: Option<BootTime>,
     cut_off_since: Option<BootTime>,
     waits_since: Option<BootTime>,
@@ -82,6 +83,7 @@ impl Contacts {
             own,
             resign_wait: timing.resign_wait(),
             nodes: BTreeMap::new(),
+            first_beat: None,
             outdone_since: None,
             cut_off_since: None,
             waits_since: None,
@@ -105,6 +107,7 @@ impl Contacts {
             answered: beat.heard,
             report: Report::default(),
         };
+        self.first_beat.get_or_insert(now);
         let contact = self.nodes.entry(beat.node).or_insert_with(new);
         if now.since(contact.heard) >= HOST_HEARD {
             *contact = new();
@@ -122,6 +125,11 @@ impl Contacts {
 
     fn heard(&self, now: BootTime, node: NodeId) -> Option<&Contact> {
         self.nodes.get(&node).filter(|contact| now.since(contact.heard) < HOST_HEARD)
+    }
+
+    /// Whether this voter has heard a node since its own start, or has waited for it for `wait`.
+    pub fn has_known(&self, now: BootTime, node: NodeId, wait: Duration) -> bool {
+        self.nodes.contains_key(&node) || self.first_beat.is_some_and(|first| now.since(first) >= wait)
     }
 
     /// The present report of a node.

@@ -286,7 +286,7 @@ impl ClusterState {
         let reply = Reply::Volume(Box::new(volume.clone()));
         let is_open = !volume.attached_nodes.is_empty();
         self.reserve(id, !owner.is_empty() && !is_open);
-        self.holds.lose(id, |hold| is_taken && hold.guest != owner, touched);
+        self.holds.lose(id, |hold| hold.is_saved || is_taken && hold.guest != owner, touched);
         self.delay_opens(id, owner);
         Ok(reply)
     }

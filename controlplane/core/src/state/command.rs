@@ -44,6 +44,8 @@ pub struct SettingsChange {
     pub link_trust_delay: Option<Duration>,
     /// Zero lets all pools keep their number of groups.
     pub group_count_delay: Option<Duration>,
+    /// Ignored below feature level `GUESTS`. `api` refuses it there.
+    pub guest_restart_delay: Option<Duration>,
 }
 
 impl From<SettingsChange> for ChangeSettings {
@@ -59,6 +61,7 @@ impl From<SettingsChange> for ChangeSettings {
             home_delay_ms: change.home_delay.map(milliseconds),
             link_trust_delay_ms: change.link_trust_delay.map(milliseconds),
             group_count_delay_ms: change.group_count_delay.map(milliseconds),
+            guest_restart_delay_ms: change.guest_restart_delay.map(milliseconds),
             fill_limit_percent: change.fill_limit_percent.map_or(0, u32::from),
         }
     }
@@ -80,6 +83,7 @@ impl TryFrom<&ChangeSettings> for SettingsChange {
             home_delay: settings.home_delay_ms.map(Duration::from_millis),
             link_trust_delay: settings.link_trust_delay_ms.map(Duration::from_millis),
             group_count_delay: settings.group_count_delay_ms.map(Duration::from_millis),
+            guest_restart_delay: settings.guest_restart_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match settings.fill_limit_percent {
                 0 => None,
                 percent => Some(narrow(percent, "fill_limit_percent")?),

@@ -1,9 +1,9 @@
 //! The things that a cluster collects, each with its limit. `docs/operations/planning.md` has the same table.
 
 use xsan_formats::limits::{
-    ACCESS_KEYS_MAX, BACKUP_SCHEDULES_MAX, BUCKETS_MAX, EXPORTS_MAX, HOME_POOLS_MAX, LOCKS_MAX, MIRRORS_MAX,
-    NODES_MAX, NVME_HOSTS_MAX, OBJECT_STORES_MAX, PEERS_MAX, POLICIES_MAX, POOLS_MAX, QUOTAS_MAX, TASKS_MAX,
-    USERS_MAX, WEBHOOKS_MAX,
+    ACCESS_KEYS_MAX, BACKUP_SCHEDULES_MAX, BUCKETS_MAX, EXPORTS_MAX, GUESTS_MAX, HOME_POOLS_MAX, LOCKS_MAX,
+    MIRRORS_MAX, NODES_MAX, NVME_HOSTS_MAX, OBJECT_STORES_MAX, PEERS_MAX, POLICIES_MAX, POOLS_MAX,
+    QUOTAS_MAX, TASKS_MAX, USERS_MAX, WEBHOOKS_MAX,
 };
 
 use super::ClusterState;
@@ -18,7 +18,7 @@ pub struct Count {
     pub name: &'static str,
     pub used: usize,
     pub max: usize,
-    /// What is counted, as a plural.
+    /// The counted things, as a plural.
     pub what: &'static str,
     pub remedy: &'static str,
 }
@@ -43,6 +43,7 @@ impl ClusterState {
             ("nodes", map.nodes.len(), NODES_MAX, "nodes", "add larger nodes, or plan a second cluster"),
             ("volumes", map.volumes.len(), self.volumes_max(), "volumes and snapshots", KEEP_FEWER),
             ("layers", map.layers.len(), self.layers_max(), "layers, with those that wait for a merge", LET_MERGE),
+            ("guests", self.guests.count(), GUESTS_MAX, "guests", DELETE),
             ("policies", self.policies.count(), POLICIES_MAX, "policies", DELETE),
             ("pools", pools, POOLS_MAX, "common pools", FEWER_KINDS),
             ("homes", homes, HOME_POOLS_MAX, "pools with a home", NO_HOME),

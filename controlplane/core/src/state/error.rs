@@ -96,6 +96,26 @@ pub enum StateError {
     SnapshotNameReserved { name: String },
     #[error("guest {guest} has lost volume {name} to another client; end the guest with virsh destroy")]
     HoldLost { name: String, guest: String },
+    #[error(
+        "volume {name} is a disk of guest {}, whose saved memory would no longer fit it; \
+         start the guest there and shut it down, or run virsh managedsave-remove there",
+        guests.join(", ")
+    )]
+    VolumeSaved { name: String, guests: Vec<String> },
+    #[error(
+        "the saved memory of guest {guest} on this host no longer fits volume {name}; \
+         run virsh managedsave-remove {guest} here"
+    )]
+    SaveOutdated { name: String, guest: String },
+    #[error(
+        "volume {name} is a disk of protected guest {}; detach it, undefine the guest, or run xsan-cli vm unprotect",
+        guests.join(", ")
+    )]
+    VolumeOfGuest { name: String, guests: Vec<String> },
+    #[error("guest {name} is unknown, or has no disk that is a volume; xsan-cli vm list shows the guests")]
+    GuestNotFound { name: String },
+    #[error("guest {name}: {problem}")]
+    GuestRefused { name: String, problem: String },
     #[error("{HOLDS_MAX} guests use volume {name}, which is the limit; give further guests a clone")]
     TooManyHolds { name: String },
     #[error(
@@ -383,11 +403,13 @@ impl StateError {
             Self::CatalogFull { .. } => Code::ClusterFull,
             Self::PeerNotFound { .. }
             | Self::MirrorNotFound { .. }
+            | Self::GuestNotFound { .. }
             | Self::QuotaNotFound { .. }
             | Self::ObjectStoreNotFound { .. }
             | Self::ScheduleNotFound { .. } => Code::NotFound,
             Self::PeerTokenInvalid => Code::PeerTokenInvalid,
             Self::MirrorRefused { .. } => Code::MirrorRefused,
+            Self::GuestRefused { .. } => Code::GuestRefused,
             Self::MirrorBusy { .. } | Self::CountOutdated => Code::Busy,
             Self::Standby { .. } => Code::Standby,
             Self::Mirrored { .. } => Code::Mirrored,
@@ -452,6 +474,9 @@ impl StateError {
             | Self::VolumeOwned { .. }
             | Self::VolumeHeld { .. }
             | Self::HoldLost { .. }
+            | Self::VolumeSaved { .. }
+            | Self::SaveOutdated { .. }
+            | Self::VolumeOfGuest { .. }
             | Self::ClientsAbsent { .. }
             | Self::LiveClients { .. }
             | Self::VolumeExported { .. }
@@ -481,6 +506,7 @@ impl StateError {
             | Self::QuotaFull { prefix } => format!("quota {prefix}"),
             Self::CountOutdated => "file system".to_owned(),
             Self::PeerNotFound { name } => format!("peer {name}"),
+            Self::GuestNotFound { name } | Self::GuestRefused { name, .. } => format!("guest {name}"),
             Self::MirrorNotFound { name } | Self::MirrorRefused { name, .. } | Self::MirrorBusy { name } => {
                 format!("mirror {name}")
             }
@@ -516,6 +542,9 @@ impl StateError {
             | Self::VolumeOwned { name, .. }
             | Self::VolumeHeld { name, .. }
             | Self::HoldLost { name, .. }
+            | Self::VolumeSaved { name, .. }
+            | Self::SaveOutdated { name, .. }
+            | Self::VolumeOfGuest { name, .. }
             | Self::ClientsAbsent { name, .. }
             | Self::ClientOutdated { name, .. }
             | Self::TooManyHolds { name }

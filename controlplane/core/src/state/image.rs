@@ -19,11 +19,12 @@ use xsan_formats::proto;
 
 use super::attach::Claims;
 use super::command::{SettingsChange, milliseconds};
+use super::guests::GuestId;
 use super::roster::Identities;
 use super::settings::FILL_LIMIT_PERCENT;
 use super::tasks::Tasks;
 use super::{ClusterState, NextIds, Touched, lineage_of};
-use crate::timing::{GROUP_COUNT_DELAY, HOME_DELAY, LINK_TRUST_DELAY};
+use crate::timing::{GROUP_COUNT_DELAY, GUEST_RESTART_DELAY, HOME_DELAY, LINK_TRUST_DELAY};
 
 /// The key of a record of the applied state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +42,7 @@ pub enum Key {
     Roster,
     Nvme,
     Mirror(u32),
+    Guest(GuestId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +72,7 @@ impl Key {
             // The letter `p` is that of the pools.
             Self::Policy(id) => (b'r', id),
             Self::Lineage(id) => (b'l', u32::try_from(id.0).expect("a lineage has the number of a volume")),
+            Self::Guest(id) => return [&b"u"[..], &id.to_be_bytes()].concat(),
             Self::Layer(id, layer) => {
                 return [Self::Lineage(id).encode(), layer.0.to_be_bytes().into()].concat();
             }
@@ -112,6 +115,8 @@ impl ClusterState {
         let mirror =
             |number: &u32| (Key::Mirror(*number), self.mirrors.numbered(*number).map(Message::encode_to_vec));
         records.extend(touched.mirrors.iter().map(mirror));
+        let guest = |id: &GuestId| (Key::Guest(*id), self.guests.numbered(*id).map(Message::encode_to_vec));
+        records.extend(touched.guests.iter().map(guest));
         records
     }
 
@@ -133,6 +138,7 @@ impl ClusterState {
             roster: self.has_roster(),
             nvme: self.nvme.version != 0,
             mirrors: self.mirrors.iter().map(|mirror| mirror.number).collect(),
+            guests: self.guests.ids().collect(),
         }
     }
 
@@ -152,6 +158,7 @@ impl ClusterState {
             roster: self.has_roster().then(|| self.roster().clone()),
             nvme: (self.nvme.version != 0).then(|| proto::NvmeTable::clone(&self.nvme)),
             mirrors: self.mirrors.iter().cloned().collect(),
+            guests: self.guests.iter().cloned().collect(),
         }
     }
 
@@ -178,6 +185,7 @@ impl ClusterState {
         state.catalog = image.catalog.unwrap_or_default().into();
         state.nvme.load(image.nvme.unwrap_or_default());
         image.mirrors.into_iter().for_each(|mirror| state.load_mirror(mirror));
+        image.guests.into_iter().try_for_each(|guest| state.load_guest(guest))?;
         state.identities = Identities::load(image.roster.unwrap_or_default());
         state.check()?;
         Ok(state)
@@ -201,6 +209,7 @@ impl ClusterState {
                 Some(b's') => state.identities = Identities::load(decode(value)?),
                 Some(b'e') => state.nvme.load(decode(value)?),
                 Some(b'm') => state.load_mirror(decode(value)?),
+                Some(b'u') => state.load_guest(decode(value)?)?,
                 Some(b'l') => state.load_lineage(decode(value)?)?,
                 _ => return Err(ImageError::Key { length: key.len() }),
             }
@@ -223,6 +232,8 @@ impl ClusterState {
             return Err(ImageError::Field { field: "nvme" });
         } else if self.check_mirror_references().is_err() {
             return Err(ImageError::Field { field: "mirrors" });
+        } else if self.guests.check(&self.map).is_err() {
+            return Err(ImageError::Field { field: "guests" });
         }
         let map = xsan_formats::map::ClusterMap::try_from(proto::ClusterMap::from(&self.map))?;
         let is_named =
@@ -258,6 +269,9 @@ impl ClusterState {
             group_count_delay_ms: Some(self.settings.group_count_delay)
                 .filter(|delay| *delay != GROUP_COUNT_DELAY)
                 .map(milliseconds),
+            guest_restart_delay_ms: Some(self.settings.guest_restart_delay)
+                .filter(|delay| *delay != GUEST_RESTART_DELAY)
+                .map(milliseconds),
             distrust: (!self.distrust.is_empty()).then(|| self.distrust().into()),
             feature_level: self.map.feature_level.to_message(),
             fill_limit_percent: match self.settings.fill_limit_percent {
@@ -279,7 +293,8 @@ impl ClusterState {
     }
 
     fn node_record(&self, id: NodeId) -> Option<proto::NodeRecord> {
-        Some(self.nodes.record(self.map.nodes.get(&id)?))
+        let guest_host = self.guests.host(id).cloned();
+        Some(proto::NodeRecord { guest_host, ..self.nodes.record(self.map.nodes.get(&id)?) })
     }
 
     fn group_record(&self, id: GroupId) -> Option<proto::GroupRecord> {
@@ -322,6 +337,7 @@ impl ClusterState {
             home_delay: head.home_delay_ms.map(Duration::from_millis),
             link_trust_delay: head.link_trust_delay_ms.map(Duration::from_millis),
             group_count_delay: head.group_count_delay_ms.map(Duration::from_millis),
+            guest_restart_delay: head.guest_restart_delay_ms.map(Duration::from_millis),
             fill_limit_percent: match head.fill_limit_percent {
                 0 => None,
                 percent => Some(u8::try_from(percent).map_err(|_| ImageError::Field { field: "settings" })?),
@@ -352,8 +368,16 @@ impl ClusterState {
         Ok(())
     }
 
-    fn load_node(&mut self, record: proto::NodeRecord) -> Result<(), ImageError> {
-        let node = self.nodes.load(record)?;
+    fn load_guest(&mut self, record: proto::GuestRecord) -> Result<(), ImageError> {
+        self.guests
+            .put(record, &mut Touched::default())
+            .then_some(())
+            .ok_or(ImageError::Field { field: "guests" })
+    }
+
+    fn load_node(&mut self, mut record: proto::NodeRecord) -> Result<(), ImageError> {
+        let (host, node) = (record.guest_host.take(), self.nodes.load(record)?);
+        self.guests.set_host(node.id, host, &mut Touched::default());
         self.map.nodes.insert(node.id, node);
         Ok(())
     }

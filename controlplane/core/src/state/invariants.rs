@@ -75,6 +75,7 @@ impl ClusterState {
         self.identities.check(&self.map)?;
         self.claims.check(&self.map)?;
         self.holds.check(&self.map)?;
+        self.guests.check(&self.map)?;
         self.locks.check(&self.map, |node| self.nodes.pool_server(node) != 0)?;
         self.clients.check(&self.map)?;
         self.tasks.check(&self.map)

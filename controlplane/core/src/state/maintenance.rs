@@ -148,11 +148,14 @@ impl ClusterState {
         if departure == Departure::Leaving && self.map.volumes.values().any(attached) {
             return busy("a volume is attached there");
         }
-        if departure == Departure::Leaving && self.holds.at(id).any(|(_, hold)| !hold.is_lost) {
+        if departure == Departure::Leaving
+            && self.holds.at(id).any(|(_, hold)| !hold.is_lost && !hold.is_saved)
+        {
             return busy("a guest runs there");
         }
         self.set_meta_process(&proto::MetaProcess { node: id.0, ..Default::default() }, touched)?;
         self.holds.end_at(id, touched);
+        self.forget_host(id, touched);
         self.detach_all(id, touched);
         self.forget_clients_at(id, touched);
         self.trust_links_of(id, touched);

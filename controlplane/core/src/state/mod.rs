@@ -29,6 +29,7 @@ pub mod file_snapshots;
 mod former_keys;
 mod group;
 mod group_count;
+pub mod guests;
 pub mod holds;
 mod homes;
 pub mod image;
@@ -82,6 +83,7 @@ use clients::Clients;
 use command::{Command, Reply};
 use distrust::Distrust;
 use error::StateError;
+use guests::{GuestId, Guests};
 use holds::Holds;
 use locks::Locks;
 use mirrors::Mirrors;
@@ -104,6 +106,7 @@ pub struct ClusterState {
     claims: Claims,
     locks: Locks,
     holds: Holds,
+    guests: Guests,
     clients: Clients,
     /// The nodes that new pools avoid while `OnLiveNodes` is applied. Empty between commands.
     avoided: BTreeSet<NodeId>,
@@ -130,6 +133,7 @@ impl Default for ClusterState {
             claims: Claims::default(),
             locks: Locks::default(),
             holds: Holds::default(),
+            guests: Guests::default(),
             clients: Clients::default(),
             avoided: BTreeSet::new(),
             tasks: Tasks::default(),
@@ -180,6 +184,7 @@ pub struct Touched {
     pub roster: bool,
     pub nvme: bool,
     pub mirrors: BTreeSet<u32>,
+    pub guests: BTreeSet<GuestId>,
 }
 
 impl Touched {
@@ -190,6 +195,7 @@ impl Touched {
             && self.volumes.is_empty()
             && self.policies.is_empty()
             && self.mirrors.is_empty()
+            && self.guests.is_empty()
             && self.lineages.is_empty()
             && self.layers.is_empty();
         no_object && !self.settings && !self.catalog && !self.roster && !self.nvme
@@ -208,6 +214,7 @@ impl Touched {
         self.roster |= other.roster;
         self.nvme |= other.nvme;
         self.mirrors.extend(other.mirrors);
+        self.guests.extend(other.guests);
     }
 }
 

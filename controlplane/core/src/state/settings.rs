@@ -10,8 +10,9 @@ use super::command::{ChangeSettings, Reply, SettingsChange, milliseconds};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 use crate::timing::{
-    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, GROUP_COUNT_DELAY, HOME_DELAY, HOME_DELAY_MAX,
-    HOME_DELAY_MIN, LINK_TRUST_DELAY, LINK_TRUST_DELAY_MAX, LINK_TRUST_DELAY_MIN, OUT_AFTER, SCRUB_INTERVAL,
+    DEEP_SCRUB_INTERVAL, DOWN_OUT_MAX, DOWN_OUT_MIN, GROUP_COUNT_DELAY, GUEST_RESTART_DELAY,
+    GUEST_RESTART_DELAY_MAX, GUEST_RESTART_DELAY_MIN, HOME_DELAY, HOME_DELAY_MAX, HOME_DELAY_MIN,
+    LINK_TRUST_DELAY, LINK_TRUST_DELAY_MAX, LINK_TRUST_DELAY_MIN, OUT_AFTER, SCRUB_INTERVAL,
     SCRUB_INTERVAL_MAX, SCRUB_INTERVAL_MIN, SCRUB_RATE, SCRUB_RATE_MAX, SCRUB_RATE_MIN,
 };
 
@@ -48,6 +49,8 @@ pub struct Settings {
     pub link_trust_delay: Duration,
     /// A pool gets another number of groups after it has needed that for this time. Zero: never.
     pub group_count_delay: Duration,
+    /// Protected guests restart elsewhere after their node has had no lease for this time.
+    pub guest_restart_delay: Duration,
 }
 
 impl Default for Settings {
@@ -64,6 +67,7 @@ impl Default for Settings {
             home_delay: HOME_DELAY,
             link_trust_delay: LINK_TRUST_DELAY,
             group_count_delay: GROUP_COUNT_DELAY,
+            guest_restart_delay: GUEST_RESTART_DELAY,
         }
     }
 }
@@ -108,6 +112,7 @@ impl ClusterState {
             home_delay,
             link_trust_delay,
             group_count_delay,
+            guest_restart_delay,
         } = *change;
         let home_delay = home_delay.filter(|_| self.feature_level() >= FeatureLevel::HOMES);
         check_delay("home-delay", home_delay, HOME_DELAY_MIN, HOME_DELAY_MAX)?;
@@ -117,7 +122,16 @@ impl ClusterState {
             group_count_delay.filter(|_| self.feature_level() >= FeatureLevel::GROUP_COUNTS);
         let delay = group_count_delay.filter(|delay| !delay.is_zero());
         check_delay("group-count-delay", delay, HOME_DELAY_MIN, HOME_DELAY_MAX)?;
+        let guest_restart_delay =
+            guest_restart_delay.filter(|_| self.feature_level() >= FeatureLevel::GUESTS);
+        check_delay(
+            "guest-restart-delay",
+            guest_restart_delay,
+            GUEST_RESTART_DELAY_MIN,
+            GUEST_RESTART_DELAY_MAX,
+        )?;
         self.settings = Settings {
+            guest_restart_delay: guest_restart_delay.unwrap_or(before.guest_restart_delay),
             down_out_interval: down_out_interval.unwrap_or(before.down_out_interval),
             scrub_bytes_per_second: scrub_bytes_per_second.unwrap_or(before.scrub_bytes_per_second),
             scrub_interval: scrub_interval.unwrap_or(before.scrub_interval),

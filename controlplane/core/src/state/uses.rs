@@ -12,7 +12,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::Volume;
 use xsan_formats::objects::{describe_volume, is_internal};
-use xsan_formats::proto::{Hold, HoldMode, Mirror, MirrorRole, ObjectStore, Task};
+use xsan_formats::proto::{GuestRecord, Hold, HoldMode, Mirror, MirrorRole, ObjectStore, Task};
 
 use super::ClusterState;
 use super::error::StateError;
@@ -52,6 +52,12 @@ impl ClusterState {
                 let saving = plans.filter(|plan| volume.snapshot_of.is_none() && plan.covers(&volume.name));
                 saving.map(|plan| format!("backup schedule {}", plan.name)).collect()
             }
+            (Use::ProtectedGuest, _) => {
+                let is_off =
+                    |guest: &&GuestRecord| self.holds.valid(volume.id).all(|hold| hold.uuid != guest.uuid);
+                let describe = |guest| format!("guest {}, which is shut off", self.describe_guest(guest));
+                self.guests.of(volume.id).filter(is_off).map(describe).collect()
+            }
             // Each of these is part of another use, or ends within moments.
             (Use::Standby | Use::WritingExport | Use::SoleGuest | Use::Opening | Use::Freeze, _)
             | (_, None) => Vec::new(),
@@ -59,6 +65,7 @@ impl ClusterState {
                 StateError::Mirrored { mirror, .. } => vec![format!("mirror {mirror}")],
                 StateError::VolumeExported { hosts, .. } => vec![format!("NVMe host {}", hosts.join(", "))],
                 StateError::VolumeHeld { guests, .. } => vec![format!("guest {}", guests.join(", "))],
+                StateError::VolumeSaved { guests, .. } => vec![format!("saved guest {}", guests.join(", "))],
                 StateError::TaskRunning { task, .. } | StateError::VolumeIncomplete { task, .. } => {
                     vec![format!("task {task}")]
                 }
@@ -154,6 +161,11 @@ impl ClusterState {
                     pool: pool.clone(),
                     file: self.pool_files(pool).next()?.name.clone(),
                 })
+            }
+            Use::ProtectedGuest => {
+                let protected = self.guests.of(id).filter(|guest| guest.is_protected());
+                let guests = unless_empty(protected.map(|guest| self.describe_guest(guest)))?;
+                Some(StateError::VolumeOfGuest { name: name(), guests })
             }
             // A schedule refuses nothing. Only hosts know the other two, so the API asks them.
             Use::Schedule | Use::LiveLock | Use::SavedGuest => None,

@@ -394,6 +394,7 @@ impl ClusterState {
         self.mirrors.mark(id, 0);
         self.locks.clear(id);
         self.holds.remove_volume(id);
+        self.forget_image(id, touched);
         self.tasks.remove_volume(id);
         self.drop_unused_layer(lineage, top, touched);
         self.drop_move(lineage, touched);

@@ -207,7 +207,13 @@ impl History {
                 let (uuid, mode, origin) = (guest.to_string(), self.below(2) as i32, self.below(3) as i32);
                 let hold =
                     Some(Hold { guest: uuid.clone(), uuid, node, run, mode, origin, ..Hold::default() });
-                Command::TakeHold(TakeHold { volume, hold, joins: Vec::new(), has_arrived: self.coin() })
+                Command::TakeHold(TakeHold {
+                    volume,
+                    hold,
+                    joins: Vec::new(),
+                    has_arrived: self.coin(),
+                    has_memory: false,
+                })
             }
             1 => Command::ClaimHolds(ClaimHolds { volume, nodes: vec![node] }),
             2 => {

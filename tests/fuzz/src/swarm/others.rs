@@ -1,4 +1,4 @@
-//! The commands that neither a history nor the mirror's operator draws: NVMe, users, keys, scrubs, settings and recoveries.
+//! The commands that neither a history nor the mirror's operator draws: NVMe, guests, users, keys, scrubs, settings and recoveries.
 
 use xsan_control_core::state::command::{Command, KeeperChange};
 use xsan_protocol::ids::NodeId;
@@ -8,7 +8,7 @@ use xsan_protocol::proto::{self, nvme_report};
 
 use crate::history::commands::History;
 
-pub const KINDS: u32 = 8;
+pub const KINDS: u32 = 10;
 const LOG_END: proto::LogPosition = proto::LogPosition { term: 1, index: 9 };
 
 /// `kind` is below `KINDS`. `None`: the state has no object for it.
@@ -20,8 +20,64 @@ pub fn draw(own: &mut History, kind: u32) -> Option<Command> {
         4 => of_node(own),
         5 => of_group(own),
         6 => of_file_snapshot(own),
-        _ => wrapped(own),
+        7 => wrapped(own),
+        _ => of_guest(own),
     }
+}
+
+fn of_guest(own: &mut History) -> Option<Command> {
+    use proto::guest_command::{Migrate, Nothing, Report, Step};
+    let ((node, _), volume) = (node(own)?, own.volume()?.id.0);
+    let uuid = format!("{:036}", own.below(2));
+    let known = own.state.guests().get(&uuid).cloned().unwrap_or_default();
+    let node = if known.node != 0 && own.coin() { known.node } else { node };
+    let step = match own.below(18) {
+        0 => {
+            return Some(Command::SetGuestHost(proto::SetGuestHost {
+                node,
+                memory_bytes: 1,
+                lacks: Vec::new(),
+            }));
+        }
+        1 => {
+            return Some(Command::SetHostPhase(proto::SetHostPhase {
+                nodes: vec![node],
+                phase: own.below(5) as i32,
+            }));
+        }
+        2..4 => {
+            let (volume, run) = (known.volumes().next()?.0, own.random());
+            let hold = proto::Hold {
+                uuid,
+                node,
+                run,
+                mode: own.below(3) as i32,
+                is_saved: own.coin(),
+                ..Default::default()
+            };
+            return Some(Command::TakeHold(TakeHold {
+                volume,
+                hold: Some(hold),
+                has_memory: own.coin(),
+                ..Default::default()
+            }));
+        }
+        4..9 => {
+            let images = vec![proto::GuestImage { volume, ..Default::default() }];
+            let seen = Some(proto::GuestSeen { state: own.below(4) as i32, images, ..Default::default() });
+            let changed =
+                Some(proto::GuestProtection { definition: "<domain/>".into(), ..Default::default() });
+            Step::Report(Report { seen, changed, was_stopped: own.coin(), ..Default::default() })
+        }
+        9..11 => Step::Protect(proto::GuestProtection::default()),
+        11 => Step::Unprotect(Nothing {}),
+        12 => Step::Start(Nothing {}),
+        13..15 => Step::Restart(Nothing {}),
+        15 => Step::Migrate(Migrate { transport: 0, is_evacuation: own.coin() }),
+        16 => Step::StartFailed("no".into()),
+        _ => Step::Forget(Nothing {}),
+    };
+    Some(Command::ChangeGuest(proto::GuestCommand { uuid, turn: known.turn, node, step: Some(step) }.into()))
 }
 
 fn node(own: &mut History) -> Option<(u32, u64)> {

@@ -23,6 +23,8 @@ use xsan_tests::support::wait::{Look, until};
 /// A guest boots under emulation, maybe beside other tests.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
+pub const START_SERVICES: &str = "for unit in $(ls /etc/enabled); do systemctl enable $unit --now; done";
+
 /// The first process of a host. The arguments are the host's name, and the file that reports the end of its boot.
 const BOOT: &str = r#"
 hostname "$1"
@@ -32,6 +34,8 @@ if [ ! -e "$1" ]; then
     rm -rf "$1"/etc/libvirt/* "$1/etc/xsan"
     # virt-install reads its list of USB devices there.
     if [ -d /var/lib/usbutils ]; then cp -a /var/lib/usbutils "$1/lib"; fi
+    # libvirt changes the owner of a kernel, so it gets a copy.
+    cp "$XSAN_GUEST/vmlinuz" "$XSAN_GUEST/initrd" "$1/lib"
     truncate -s 512M "$1/lib/disk"
 fi
 mount --bind "$1/etc" /etc
@@ -65,8 +69,10 @@ case "$*" in
 "enable libvirtd.service --now")
     touch "/etc/enabled/$2"
     mkdir -p /var/log/libvirt
-    virtlogd --daemon
-    libvirtd > /var/log/libvirtd.log 2>&1 < /dev/null &
+    pgrep -x virtlogd > /dev/null || virtlogd --daemon
+    uuid=c7a5fdbd-edaf-9455-926a-d65c16db180$(hostname | cut -d- -f2)
+    printf 'listen_tls = 0\nlisten_tcp = 1\nauth_tcp = "none"\nhost_uuid = "%s"\n' $uuid > /etc/libvirt/libvirtd.conf
+    libvirtd --listen > /var/log/libvirtd.log 2>&1 < /dev/null &
     until virsh uri > /dev/null 2>&1; do kill -0 $!; sleep 0.1; done ;;
 *) exit 1 ;;
 esac
@@ -85,9 +91,8 @@ mke2fs -q -t ext4 -d image image.raw 32M > /dev/null
 qemu-img convert -O qcow2 image.raw "${2##*/}"
 "#;
 
-/// libvirt changes the owner of a kernel, so it gets a copy. The guest has one CPU, like those of all other tests.
+/// The guest has one CPU, like those of all other tests.
 const VIRT_INSTALL: &str = r#"
-cp "$XSAN_GUEST/vmlinuz" "$XSAN_GUEST/initrd" /var/lib
 exec /usr/bin/virt-install "$@" --vcpus 1 --boot "kernel=/var/lib/vmlinuz,initrd=/var/lib/initrd,kernel_args=console=ttyS0 quiet"
 "#;
 
@@ -114,6 +119,12 @@ impl Network {
 
     /// Boots `host-NUMBER` with the files of its last boot, and starts its enabled services.
     pub fn switch_on(&self, number: u8) -> Result<Host> {
+        let host = self.boot(number)?;
+        host.check(START_SERVICES).map(|()| host)
+    }
+
+    /// Like `switch_on`, without the services.
+    pub fn boot(&self, number: u8) -> Result<Host> {
         let mut unshare = command(&self.directory, "unshare")?;
         unshare.args("--mount --net --uts --pid --fork --kill-child --mount-proc boot".split(' '));
         let namespaces = start_until_ready(unshare.arg(format!("host-{number}")))?;
@@ -122,8 +133,12 @@ impl Network {
         self.ip(&format!("link add to-{number} up master lan type veth peer {peer}"))?;
         let host = Host { number, directory: self.directory.clone(), init, _namespaces: namespaces };
         host.check(&format!("ip address add 192.168.1.1{number}/24 dev eth0; ip link set eth0 up"))?;
-        host.check("for unit in $(ls /etc/enabled); do systemctl enable $unit --now; done")?;
         Ok(host)
+    }
+
+    /// Plugs the cable of a host in or out. The host itself does not see that.
+    pub fn set_link(&self, number: u8, is_up: bool) -> Result<()> {
+        self.ip(&format!("link set to-{number} {}", if is_up { "master lan" } else { "nomaster" }))
     }
 
     pub fn switch_off(&self, host: Host) -> Result<()> {

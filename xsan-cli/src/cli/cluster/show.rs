@@ -176,6 +176,13 @@ pub fn settings(settings: &ClusterSettings) -> String {
         let seconds = settings.link_trust_delay_ms / 1000;
         lines.push(("Links", format!("are used again {seconds} s after their repair (link-trust-delay)")));
     }
+    if settings.guest_restart_delay_ms > 0 {
+        let seconds = settings.guest_restart_delay_ms / 1000;
+        lines.push((
+            "Guests",
+            format!("restart elsewhere after {seconds} s, if protected (guest-restart-delay)"),
+        ));
+    }
     if settings.home_delay_ms > 0 {
         let seconds = settings.home_delay_ms / 1000;
         lines.push(("Homes", format!("follow their writers after {seconds} s (home-delay)")));

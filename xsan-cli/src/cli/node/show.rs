@@ -335,8 +335,15 @@ pub fn open_volumes(plan: &NodePlan) -> String {
     if plan.volumes_open.is_empty() {
         return String::new();
     }
+    let guests = match join(&plan.guests) {
+        _ if plan.guests.is_empty() => String::new(),
+        names => format!(
+            "\nthe guests {} run on its host; xsan-cli node evacuate moves them",
+            xsan_common::logging::output::escape(&names)
+        ),
+    };
     format!(
-        "\nclients of {} use this node, and lose their connection while it is down",
+        "\nclients of {} use this node, and lose their connection while it is down{guests}",
         join(&plan.volumes_open)
     )
 }

@@ -17,6 +17,10 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
     }
     let rows = volumes.iter().map(|status| {
         let volume = with_marked_label(status);
+        let holds =
+            status.holds.iter().filter_map(|status| status.hold.as_ref().filter(|hold| !hold.is_lost));
+        let guests =
+            std::collections::BTreeSet::from_iter(holds.map(|hold| &hold.guest).chain(&status.guests));
         vec![
             volume.name,
             Size(volume.size_bytes).to_string(),
@@ -28,12 +32,7 @@ pub fn volumes(volumes: &[VolumeStatus]) -> String {
             },
             volume.policy,
             size_if_known(status.used_bytes),
-            join(
-                status
-                    .holds
-                    .iter()
-                    .filter_map(|status| Some(&status.hold.as_ref().filter(|hold| !hold.is_lost)?.guest)),
-            ),
+            join(guests),
         ]
     });
     let columns = [

@@ -74,12 +74,39 @@ fn the_volumes_are_reported_from_four_fifths_of_their_limit_on() {
     );
 }
 
+/// The guests of a dead host vanished, and no finding named them.
+#[test]
+fn guests_without_a_host_or_without_a_second_one_are_reported() {
+    use xsan_control_core::sample::guests::{UUID, add_guest};
+    let mut state = state(3, 3);
+    add_guest(&mut state, UUID, "vm", 2);
+    let messages = |state: &ClusterState, down: &[u32], code: &str| {
+        let findings = status::cluster(&survey(state, answers(3, down))).findings;
+        Vec::from_iter(findings.into_iter().filter(|one| one.code == code).map(|one| one.message))
+    };
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[]));
+    assert_eq!(
+        messages(&state, &[2], "GUEST_DOWN"),
+        ["its guests web restart on other hosts once it has been down for 30 s"]
+    );
+    let lacks = vec!["network lan".to_owned()];
+    state.apply(&Command::SetGuestHost(proto::SetGuestHost { node: 1, memory_bytes: 8 << 30, lacks }));
+    assert_eq!(
+        messages(&state, &[3], "GUEST_UNPROTECTED"),
+        ["it would not restart on another host: n1 lacks network lan"]
+    );
+}
+
 #[test]
 fn merges_that_fall_behind_are_reported() {
     for (merge_backlog, wanted) in [(999, &[][..]), (1000, &[("MERGES_BEHIND", "snapshots")])] {
         let mut answers = answers(3, &[]);
-        let reports = answers.values_mut().flat_map(|answer| &mut answer.status.data);
-        reports.for_each(|data| data.merge_backlog = merge_backlog);
+        // The third node has an earlier release, which reports no backlog.
+        for node in [1, 2] {
+            let status = &mut answers.get_mut(&NodeId(node)).expect("it answers").status;
+            status.feature_level = FeatureLevel::JOINT_MERGES.to_message();
+            status.data.iter_mut().for_each(|data| data.merge_backlog = merge_backlog);
+        }
         assert_eq!(found(&state(3, 3), answers), pairs(wanted));
     }
 }

@@ -56,6 +56,13 @@ impl Holds {
         self.of(volume).iter().find(|hold| (hold.node, hold.run) == (node.0, run))
     }
 
+    /// Whether a guest has a managed save on this host that no longer fits the volume.
+    pub fn has_lost_save(&self, volume: VolumeId, node: NodeId, uuid: &str) -> bool {
+        self.of(volume)
+            .iter()
+            .any(|hold| hold.is_saved && hold.is_lost && hold.node == node.0 && hold.uuid == uuid)
+    }
+
     /// The holds that refuse writes of others. A shared volume has none.
     pub fn exclusive(&self, volume: &Volume) -> impl Iterator<Item = &Hold> {
         let is_shared = volume.access == Access::Shared;
@@ -110,6 +117,25 @@ impl Holds {
         }
         touched.volumes.extend(self.0.set(volume.id, holds));
         Ok(sources.iter().map(|source| NodeId(source.node)).collect())
+    }
+
+    /// Gives the hold of a run to its managed save. Without one, the save gets a lost hold unless the volume is free.
+    pub(super) fn save(
+        &mut self,
+        volume: &Volume,
+        wanted: &Hold,
+        is_admitted: bool,
+        touched: &mut Touched,
+    ) -> Result<(), StateError> {
+        let mut holds = self.of(volume.id).to_vec();
+        let is_lost = !is_admitted || !self.conflicting(volume, wanted).is_empty();
+        match holds.iter().position(|hold| replaces(wanted, hold)) {
+            Some(index) => holds[index].is_saved = true,
+            None if holds.len() < HOLDS_MAX => holds.push(Hold { is_lost, ..wanted.clone() }),
+            None => return Err(StateError::TooManyHolds { name: volume.name.clone() }),
+        }
+        touched.volumes.extend(self.0.set(volume.id, holds));
+        Ok(())
     }
 
     /// Forgets the hold of one run.

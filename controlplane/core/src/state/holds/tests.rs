@@ -15,7 +15,12 @@ const VM: VolumeId = VolumeId(1);
 fn take(guest: &str, node: u32, run: u64, mode: HoldMode, joins: &[u64]) -> Command {
     let (uuid, guest) = (format!("uuid-{guest}"), guest.to_owned());
     let hold = Hold { uuid, guest, node, run, mode: mode as i32, ..Hold::default() };
-    Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: joins.to_vec(), has_arrived: false })
+    Command::TakeHold(TakeHold {
+        volume: VM.0,
+        hold: Some(hold),
+        joins: joins.to_vec(),
+        ..TakeHold::default()
+    })
 }
 
 /// Applies the command as every node does, and returns the message of a refusal.
@@ -108,7 +113,7 @@ fn outside_libvirt_only_a_later_incoming_run_joins_and_its_arrival_ends_the_earl
     let take = |id: &str, (node, run), origin: HoldOrigin, has_arrived| {
         let (uuid, mode) = (id.to_owned(), HoldMode::Exclusive.into());
         let hold = Hold { uuid, node, run, mode, origin: origin.into(), ..Hold::default() };
-        Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), joins: Vec::new(), has_arrived })
+        Command::TakeHold(TakeHold { volume: VM.0, hold: Some(hold), has_arrived, ..TakeHold::default() })
     };
     let (mut state, source, target) = (sample::state(3, 3), (1, 11), (2, 21));
     let mut is_taken = |command| refusal(&mut state, &command).is_none();

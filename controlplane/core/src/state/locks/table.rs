@@ -124,7 +124,7 @@ impl Locks {
     }
 
     /// Ends the locks that these nodes have of a file.
-    pub(super) fn end_of(&mut self, file: VolumeId, nodes: &[NodeId], touched: &mut Touched) {
+    pub(in crate::state) fn end_of(&mut self, file: VolumeId, nodes: &[NodeId], touched: &mut Touched) {
         touched.volumes.extend(self.by_file.retain(file, |lock| !nodes.contains(&lock.holder.node)));
     }
 

@@ -272,6 +272,7 @@ impl Nodes {
             fenced_at: record.fenced_at,
             rejoined_at: record.rejoined_at,
             flushed: record.flushed,
+            guest_host: None,
         }
     }
 

@@ -27,7 +27,7 @@ uses! {
     Export,
     /// Such a host may write.
     WritingExport,
-    /// A running guest holds it.
+    /// A running guest holds it, or its managed save.
     Guest,
     /// Such a guest lets no other write.
     SoleGuest,
@@ -61,8 +61,10 @@ uses! {
     Schedule,
     /// A host that answers has locks on it.
     LiveLock,
-    /// It is a disk of a guest whose memory is saved.
+    /// It is a disk of a guest whose saved memory has no hold, as below level `GUESTS`.
     SavedGuest,
+    /// It is a disk of a protected guest, which may be shut off.
+    ProtectedGuest,
 }
 
 /// Something that a command wants to do to a volume or snapshot.
@@ -165,32 +167,33 @@ impl Intent {
             //                          |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Schedule
             //                          |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  LiveLock
             //                          |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  SavedGuest
-            Self::Open              => [X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::Use               => [X, o, o, o, o, o, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::WriteAlone        => [o, o, o, o, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::ExportWritable    => [o, o, o, o, o, o, X, o, o, o, o, o, X, o, o, o, o, o, o, o, o, o, o],
-            Self::Snapshot          => [X, o, o, o, o, o, o, X, X, o, o, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::Grow              => [X, o, o, F, F, F, F, X, X, o, F, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::Shrink { .. }     => [X, o, o, X, X, X, o, X, X, o, S, o, o, X, o, o, X, o, o, o, o, X, X],
-            Self::Rename            => [X, F, F, X, X, X, X, X, o, X, X, o, o, X, o, o, X, F, o, o, F, X, o],
-            Self::RenameSnapshot    => [o, F, o, X, X, X, X, X, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::Share             => [W, F, F, o, o, o, o, X, o, X, o, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::MakeExclusive     => [W, F, F, X, X, o, o, X, o, X, X, o, o, X, o, o, X, o, o, o, o, o, o],
-            Self::Flatten           => [o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::LeaveFamily       => [X, o, o, o, o, o, o, X, X, X, o, o, o, o, o, o, X, o, X, o, o, o, o],
-            Self::RollBack          => [X, o, o, X, X, X, X, X, F, X, X, o, F, X, X, o, X, o, o, o, o, X, X],
-            Self::Overwrite         => [X, o, o, X, X, X, X, X, X, o, X, X, X, X, X, X, X, o, o, o, o, o, X],
-            Self::ReplaceImport     => [X, o, o, o, o, o, o, F, F, F, F, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::Delete            => [X, X, F, X, X, X, X, X, F, X, X, o, F, X, o, o, X, X, X, X, F, X, o],
-            Self::EndPool           => [o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, X, o, o, o],
-            Self::RollBackStore     => [X, o, o, o, o, o, o, o, o, o, F, o, o, o, o, o, X, o, o, o, o, o, o],
-            Self::DeleteStore       => [X, X, X, o, o, o, o, o, o, o, F, o, o, o, o, o, X, o, o, o, F, o, o],
-            Self::Mirror            => [o, X, X, o, o, o, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::StopSite          => [o, o, o, X, X, X, X, X, X, o, F, o, F, F, F, F, o, o, o, o, o, o, o],
-            Self::FollowName        => [o, F, o, X, X, X, X, W, o, W, X, o, o, o, o, o, o, o, o, o, o, o, o],
-            Self::Expire            => [o, F, o, X, X, X, X, X, o, X, X, o, o, o, o, o, o, o, X, o, o, o, o],
-            Self::DeleteFileOfPoint => [o, F, o, X, X, X, X, X, o, X, o, o, o, o, o, o, o, o, X, o, o, o, o],
-            Self::Release           => [o, o, o, X, X, X, X, o, o, o, o, o, o, o, o, o, X, o, o, o, o, o, o],
+            //                          |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  ProtectedGuest
+            Self::Open              => [X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
+            Self::Use               => [X, o, o, o, o, o, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
+            Self::WriteAlone        => [o, o, o, o, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
+            Self::ExportWritable    => [o, o, o, o, o, o, X, o, o, o, o, o, X, o, o, o, o, o, o, o, o, o, o, o],
+            Self::Snapshot          => [X, o, o, o, o, o, o, X, X, o, o, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::Grow              => [X, o, o, F, F, F, F, X, X, o, F, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::Shrink { .. }     => [X, o, o, X, X, X, o, X, X, o, S, o, o, X, o, o, X, o, o, o, o, X, X, o],
+            Self::Rename            => [X, F, F, X, X, X, X, X, o, X, X, o, o, X, o, o, X, F, o, o, F, X, o, X],
+            Self::RenameSnapshot    => [o, F, o, X, X, X, X, X, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o, X],
+            Self::Share             => [W, F, F, o, o, o, o, X, o, X, o, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::MakeExclusive     => [W, F, F, X, X, o, o, X, o, X, X, o, o, X, o, o, X, o, o, o, o, o, o, o],
+            Self::Flatten           => [o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::LeaveFamily       => [X, o, o, o, o, o, o, X, X, X, o, o, o, o, o, o, X, o, X, o, o, o, o, o],
+            Self::RollBack          => [X, o, o, X, X, X, X, X, F, X, X, o, F, X, X, o, X, o, o, o, o, X, X, o],
+            Self::Overwrite         => [X, o, o, X, X, X, X, X, X, o, X, X, X, X, X, X, X, o, o, o, o, o, X, o],
+            Self::ReplaceImport     => [X, o, o, o, o, o, o, F, F, F, F, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::Delete            => [X, X, F, X, X, X, X, X, F, X, X, o, F, X, o, o, X, X, X, X, F, X, o, X],
+            Self::EndPool           => [o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o, X, o, o, o, o],
+            Self::RollBackStore     => [X, o, o, o, o, o, o, o, o, o, F, o, o, o, o, o, X, o, o, o, o, o, o, o],
+            Self::DeleteStore       => [X, X, X, o, o, o, o, o, o, o, F, o, o, o, o, o, X, o, o, o, F, o, o, o],
+            Self::Mirror            => [o, X, X, o, o, o, o, X, X, o, o, o, o, o, o, o, o, o, o, o, o, o, o, o],
+            Self::StopSite          => [o, o, o, X, X, X, X, X, X, o, F, o, F, F, F, F, o, o, o, o, o, o, o, o],
+            Self::FollowName        => [o, F, o, X, X, X, X, W, o, W, X, o, o, o, o, o, o, o, o, o, o, o, o, o],
+            Self::Expire            => [o, F, o, X, X, X, X, X, o, X, X, o, o, o, o, o, o, o, X, o, o, o, o, o],
+            Self::DeleteFileOfPoint => [o, F, o, X, X, X, X, X, o, X, o, o, o, o, o, o, o, o, X, o, o, o, o, o],
+            Self::Release           => [o, o, o, X, X, X, X, o, o, o, o, o, o, o, o, o, X, o, o, o, o, o, o, o],
         };
         row[used as usize]
     }

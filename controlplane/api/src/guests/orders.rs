@@ -1,0 +1,212 @@
+//! Answers requests about the records of guests. Their hosts carry out the orders (`xsan_control_guests`).
+
+use std::sync::Arc;
+
+use tokio::time::timeout;
+use xsan_control_core::state::ClusterState;
+use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::guests::Choice;
+use xsan_control_core::timing::LEADER_WAIT;
+use xsan_protocol::ids::NodeId;
+use xsan_protocol::proto::guest_command::{Migrate, Nothing, Step};
+use xsan_protocol::proto::move_guests_request::Guests;
+use xsan_protocol::proto::{self, GuestCommand, GuestProtection, GuestRecord, HostPhase};
+
+use crate::dispatch::handlers;
+use crate::error::ApiError;
+use crate::observe::guests::describe;
+use crate::observe::plans::shortened;
+use crate::observe::survey::Survey;
+use crate::{Context, find_node};
+
+/// The host of a guest that was just defined or started reports it within this time.
+const RECORD_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+
+handlers! {
+    GetGuest => |node, r| get(node, &r.guest).await;
+    ProtectGuest => |node, r| protect(node, r).await;
+    StartGuest => |node, r| start(node, r).await;
+    MoveGuests => |node, r| move_guests(node, r).await;
+}
+
+fn refuse<T>(guest: &GuestRecord, problem: String) -> Result<T, ApiError> {
+    Err(StateError::GuestRefused { name: guest.name().to_owned(), problem }.into())
+}
+
+async fn find(context: &Context, name: &str) -> Result<GuestRecord, ApiError> {
+    let mut states = context.handle.watch_state();
+    let is_known = |state: &Arc<ClusterState>| {
+        !matches!(state.guests().named(name), Err(StateError::GuestNotFound { .. }))
+    };
+    let _ = timeout(RECORD_WAIT, states.wait_for(is_known)).await;
+    Ok(context.handle.state().guests().named(name)?.clone())
+}
+
+async fn get(context: &Context, name: &str) -> Result<proto::Guest, ApiError> {
+    let uuid = find(context, name).await?.uuid;
+    let survey = Survey::of_leader(context).await;
+    let choice = Choice::new(&survey.state, |node| survey.serves(node));
+    Ok(describe(&survey, &choice, survey.state.guests().named(&uuid)?))
+}
+
+async fn commit(context: &Context, guest: &GuestRecord, node: NodeId, step: Step) -> Result<(), ApiError> {
+    let command = GuestCommand { uuid: guest.uuid.clone(), turn: guest.turn, node: node.0, step: Some(step) };
+    Ok(context.handle.propose_and_apply(Command::ChangeGuest(command.into())).await.map(drop)?)
+}
+
+/// The record with everything that this host's libvirt has done before the call.
+async fn current(context: &Context, name: &str) -> Result<GuestRecord, ApiError> {
+    context.guests.await_records().await;
+    context.catch_up().await?;
+    find(context, name).await
+}
+
+async fn protect(context: &Context, request: proto::ProtectGuestRequest) -> Result<proto::Guest, ApiError> {
+    let (guest, own) = (current(context, &request.guest).await?, context.handle.node());
+    if !request.is_protected {
+        let shown = get(context, &guest.uuid).await?;
+        commit(context, &guest, own, Step::Unprotect(Nothing {})).await?;
+        // A guest without a host has no record any more.
+        return if guest.node == 0 {
+            Ok(proto::Guest { status: None, ..shown })
+        } else {
+            get(context, &guest.uuid).await
+        };
+    }
+    let priority =
+        request.priority.or(guest.protection.as_ref().map(|earlier| earlier.priority)).unwrap_or_default();
+    let mut wanted = GuestProtection { priority, ..GuestProtection::default() };
+    for other in &request.apart_from {
+        wanted.apart_from.push(find(context, other).await?.uuid);
+    }
+    commit(context, &guest, own, Step::Protect(wanted)).await?;
+    let mut states = context.handle.watch_state();
+    let has_ended = |guest: &GuestRecord| guest.is_portable() || guest.has_failed_here();
+    let _ = timeout(
+        LEADER_WAIT / 2,
+        states.wait_for(|state| state.guests().get(&guest.uuid).is_none_or(has_ended)),
+    )
+    .await;
+    let now = find(context, &guest.uuid).await?;
+    if now.is_portable() {
+        return get(context, &guest.uuid).await;
+    } else if !guest.is_protected() {
+        commit(context, &now, own, Step::Unprotect(Nothing {})).await?;
+    }
+    let host = context.handle.state().node_name(NodeId(now.node));
+    let silent = || format!("its definition does not arrive; node and libvirtd must run at {host}");
+    refuse(&now, now.failures.last().map_or_else(silent, |failure| failure.reason.clone()))
+}
+
+async fn start(context: &Context, request: proto::StartGuestRequest) -> Result<proto::Guest, ApiError> {
+    let guest = current(context, &request.guest).await?;
+    let survey = Survey::of_leader(context).await;
+    let (state, own) = (&survey.state, NodeId(guest.node));
+    let mut choice = Choice::new(state, |node| survey.serves(node));
+    let is_up = |node| survey.serves(node) && state.host_phase(node) == HostPhase::Up;
+    let fresh = GuestRecord { failures: Vec::new(), ..guest.clone() };
+    let node = match request.node.as_str() {
+        "" if is_up(own) || !guest.is_portable() => own,
+        "" => choice
+            .choose(&fresh)
+            .or_else(|reasons| refuse(&guest, format!("no host can take it: {reasons}")))?,
+        name => find_node(state, name)?.id,
+    };
+    let is_possible = node == own || guest.is_portable();
+    if !is_up(node) || state.guests().host(node).is_none_or(|host| host.memory_bytes == 0) {
+        return refuse(&guest, format!("{} is down, stops, or runs no libvirtd", state.node_name(node)));
+    } else if let Some(objection) = choice.objection(&guest, node).filter(|_| node != own && is_possible) {
+        return refuse(&guest, objection);
+    } else if !is_up(own) && is_possible {
+        context.guests.outlast_guest(context.handle.for_real().await, &guest).await?;
+    }
+    commit(context, &guest, node, Step::Start(Nothing {})).await?;
+    get(context, &guest.uuid).await
+}
+
+async fn move_guests(
+    context: &Context,
+    request: proto::MoveGuestsRequest,
+) -> Result<proto::MoveGuestsReply, ApiError> {
+    context.guests.await_records().await;
+    context.catch_up().await?;
+    let survey = Survey::of_leader(context).await;
+    let (state, is_evacuation) = (&survey.state, matches!(request.guests, Some(Guests::FromNode(_))));
+    let node = |name: &str| find_node(state, name).map(|node| node.id);
+    let running = || state.guests().iter().filter(|guest| guest.is_active());
+    let (mut guests, to): (Vec<_>, _) = match &request.guests {
+        Some(Guests::Guest(name)) if request.to.is_empty() => (vec![state.guests().named(name)?], None),
+        Some(Guests::Guest(name)) => (vec![state.guests().named(name)?], Some(node(&request.to)?)),
+        Some(Guests::FromNode(name)) => {
+            (state.guests().at(node(name)?).filter(|guest| guest.is_active()).collect(), None)
+        }
+        Some(Guests::BackToNode(name)) => {
+            let back = node(name)?;
+            (running().filter(|guest| guest.evacuated_from == back.0).collect(), Some(back))
+        }
+        None => return Err(ApiError::Invalid { field: "guests", object: "guests".to_owned() }),
+    };
+    guests.sort_by_key(|guest| (guest.rank(), std::cmp::Reverse(guest.seen().memory_bytes)));
+    let mut choice = Choice::new(state, |node| survey.serves(node));
+    let plan =
+        Vec::from_iter(guests.into_iter().map(|guest| (guest, target_of(&survey, &mut choice, guest, to))));
+    let stuck = plan.iter().filter_map(|(guest, target)| Some((guest, target.as_ref().err()?)));
+    match &Vec::from_iter(stuck)[..] {
+        _ if request.dry_run || request.force => {}
+        [] => {}
+        [(guest, problem)] if plan.len() == 1 => return refuse(guest, (*problem).clone()),
+        all @ [(first, _), ..] => {
+            let all = shortened(
+                all.iter().map(|(guest, problem)| format!("{} ({problem})", guest.name())).collect(),
+            );
+            return refuse(
+                first,
+                format!("no guest was moved, because these cannot move: {all}; --force moves the others"),
+            );
+        }
+    }
+    let mut moves = Vec::new();
+    for (guest, target) in plan {
+        if let Some(node) = target.as_ref().ok().filter(|_| !request.dry_run) {
+            commit(
+                context,
+                guest,
+                *node,
+                Step::Migrate(Migrate { transport: request.transport, is_evacuation }),
+            )
+            .await?;
+        }
+        moves.push(proto::GuestMove {
+            guest: guest.name().to_owned(),
+            uuid: guest.uuid.clone(),
+            from: state.node_name(NodeId(guest.node)),
+            to: target.as_ref().map(|node| state.node_name(*node)).unwrap_or_default(),
+            problem: target.err().unwrap_or_default(),
+        });
+    }
+    Ok(proto::MoveGuestsReply { moves })
+}
+
+/// # Errors
+/// The reason why the guest must stay.
+fn target_of<'a>(
+    survey: &Survey,
+    choice: &mut Choice<'a>,
+    guest: &'a GuestRecord,
+    wanted: Option<NodeId>,
+) -> Result<NodeId, String> {
+    let moving_to = guest.moving().map(|migration| NodeId(migration.to));
+    match wanted.or(moving_to) {
+        _ if !guest.is_active() => {
+            Err("it does not run; xsan-cli vm start --on starts a protected guest elsewhere".to_owned())
+        }
+        _ if !survey.serves(NodeId(guest.node)) => Err("its node is down".to_owned()),
+        _ if !guest.seen().local.is_empty() => {
+            Err(format!("only its host has {}", guest.seen().local.join(", ")))
+        }
+        Some(node) if node.0 == guest.node => Err("it runs there already".to_owned()),
+        Some(node) => choice.objection(guest, node).map_or(Ok(node), Err),
+        None => choice.choose(guest),
+    }
+}

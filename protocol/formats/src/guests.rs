@@ -1,0 +1,85 @@
+//! Questions about the record of a guest. `guests.proto` declares it.
+
+use std::sync::LazyLock;
+
+use crate::ids::VolumeId;
+use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestState};
+
+/// A guest is started on at most this many hosts, until an operator starts it again.
+const HOSTS_TRIED_MAX: usize = 3;
+
+impl GuestRecord {
+    pub fn seen(&self) -> &GuestSeen {
+        static NOTHING: LazyLock<GuestSeen> = LazyLock::new(GuestSeen::default);
+        self.seen.as_ref().unwrap_or(&NOTHING)
+    }
+
+    pub fn name(&self) -> &str {
+        &self.seen().name
+    }
+
+    /// A volume may occur twice.
+    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.seen().images.iter().map(|image| VolumeId(image.volume))
+    }
+
+    /// Whether it had a QEMU at its last report.
+    pub fn is_active(&self) -> bool {
+        matches!(self.seen().state(), GuestState::Running | GuestState::Paused)
+    }
+
+    pub const fn is_protected(&self) -> bool {
+        self.protection.is_some()
+    }
+
+    /// `None`: the cluster does not have it.
+    pub fn definition(&self) -> Option<&str> {
+        Some(self.protection.as_ref()?.definition.as_str()).filter(|xml| !xml.is_empty())
+    }
+
+    /// The things that another host would lack after the death of this one.
+    pub fn local_things(&self) -> Vec<String> {
+        let seen = self.seen();
+        let variables = seen.has_local_variables.then(|| "its UEFI variables".to_owned());
+        seen.local.iter().chain(&seen.lasting_local).cloned().chain(variables).collect()
+    }
+
+    /// Whether the cluster has everything to start it on another host.
+    pub fn is_portable(&self) -> bool {
+        self.definition().is_some() && self.local_things().is_empty()
+    }
+
+    /// Lower ranks start first.
+    pub fn rank(&self) -> u8 {
+        match self.protection.as_ref().map(|protection| protection.priority()) {
+            Some(GuestPriority::High) => 0,
+            Some(GuestPriority::Normal) | None => 1,
+            Some(GuestPriority::Low) => 2,
+        }
+    }
+
+    /// Whether its present host has given up its start.
+    pub fn has_failed_here(&self) -> bool {
+        self.failures.iter().any(|failure| failure.node == self.node)
+    }
+
+    pub const fn has_attempts_left(&self) -> bool {
+        self.failures.len() < HOSTS_TRIED_MAX
+    }
+
+    /// The migration that is ordered or in progress.
+    pub fn moving(&self) -> Option<&GuestMigration> {
+        self.migration.as_ref().filter(|migration| migration.error.is_empty())
+    }
+}
+
+impl GuestState {
+    /// The word in the API.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Off | Self::Saved => "shut off",
+            Self::Running => "running",
+            Self::Paused => "paused",
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Guests that write while their hosts die, are evacuated, or shut down.
+
+use std::time::Instant;
+
+use crate::protection::{Lab, START_NODE, STOP_NODE};
+use crate::quick_start::hosts::Console;
+
+const BOOTING: &str = "virt-install --memory 384";
+const DISKS: &str = "vda vdb vdc";
+
+fn start(buses: &[&str]) -> (Lab, Console) {
+    let lab = Lab::start().unwrap();
+    lab.define("web", BOOTING, buses).unwrap();
+    lab.run(1, "xsan-cli vm protect web; xsan-cli vm start web").unwrap();
+    let console = console(&lab, 1);
+    (lab, console)
+}
+
+fn console(lab: &Lab, number: u8) -> Console {
+    lab.host(number).open_console("virsh console --force web").unwrap()
+}
+
+/// Writes a word to the first sector of each disk, and flushes it.
+fn write(console: &mut Console, disks: &str, word: &str) {
+    console.run(&format!("for disk in {disks}; do echo {word} | dd of=/dev/$disk conv=sync,fsync 2> /dev/null || break; done")).unwrap();
+}
+
+#[track_caller]
+fn assert_written(console: &mut Console, disks: &str, word: &str) {
+    let found = console.run(&format!("for disk in {disks}; do head -n 1 /dev/$disk; done")).unwrap();
+    assert_eq!(Vec::from_iter(found.split_whitespace()), Vec::from_iter(disks.split(' ').map(|_| word)));
+}
+
+/// Keeps requests in flight on all disks, behind their first sectors. `/tmp/failed` appears if one fails.
+fn keep_writing(console: &mut Console) {
+    let fio = "fio --name=w --filename=/dev/$disk --offset=1M --size=2M --rw=randwrite --bs=4k --iodepth=4 --ioengine=libaio \
+        --direct=1 --rate_iops=50 --verify=crc32c --verify_backlog=16";
+    console
+        .run(&format!(
+            "for disk in {DISKS}; do (while {fio}; do :; done; : > /tmp/failed) > /dev/null 2>&1 & done"
+        ))
+        .unwrap();
+}
+
+#[test]
+fn a_guest_has_its_synced_data_after_the_death_and_the_cut_of_its_host() {
+    let (mut lab, mut guest) = start(&["nbd", "vhost-user"]);
+    lab.run(1, "xsan-cli cluster set guest-restart-delay 30s").unwrap();
+    keep_writing(&mut guest);
+    write(&mut guest, DISKS, "killed");
+    lab.switch_off(1).unwrap();
+    let killed = Instant::now();
+    let second = lab.wait_elsewhere(2, "web", 1).unwrap();
+    println!("the guest ran again {:.1?} after the death of its host", killed.elapsed());
+    let mut guest = console(&lab, second);
+    assert_written(&mut guest, DISKS, "killed");
+    lab.switch_on(1).unwrap();
+    lab.run(1, "xsan-cli health --wait; xsan-cli cluster set guest-restart-delay 10s").unwrap();
+
+    // Nothing pauses this run. It overwrites the first sectors for as long as it can.
+    let old = format!(
+        "for disk in {DISKS}; do (while :; do echo old | dd of=/dev/$disk conv=sync,fsync; done) > /dev/null 2>&1 & done"
+    );
+    guest.run(&old).unwrap();
+    lab.run(second, "kill -STOP $(pgrep -P $(cat /run/node.pid) -x xsan-control)").unwrap();
+    let third = lab.wait_elsewhere(1, "web", second).unwrap();
+    let mut guest = console(&lab, third);
+    write(&mut guest, DISKS, "new");
+    // The control process is killed and restarted, so the data process gets a lease again beside the old run.
+    lab.run(second, "kill -KILL $(pgrep -P $(cat /run/node.pid) -x xsan-control)").unwrap();
+    lab.wait_for_qemu(second, "web", "").unwrap();
+    lab.run(second, "xsan-cli health --wait").unwrap();
+    assert_written(&mut guest, DISKS, "new");
+}
+
+#[test]
+fn all_hosts_are_evacuated_and_restarted_under_a_writing_guest() {
+    let (mut lab, mut guest) = start(&["nbd", "vhost-user"]);
+    keep_writing(&mut guest);
+    write(&mut guest, DISKS, "kept");
+    for number in 1..=3 {
+        let (other, evacuate) =
+            (number % 3 + 1, format!("xsan-cli node evacuate host-{number} --transport tcp"));
+        lab.run(other, &format!("{evacuate}; xsan-cli node safe-to-stop host-{number} --wait 1min")).unwrap();
+        lab.run(number, &format!("xsan-cli node announce-shutdown; {STOP_NODE}")).unwrap();
+        lab.switch_off(number).unwrap();
+        lab.switch_on(number).unwrap();
+        lab.run(number, "xsan-cli health --wait").unwrap();
+        lab.wait_for(other, &format!("{evacuate} --back && echo done"), "done").unwrap();
+        lab.run(other, &format!("xsan-cli vm move web --to host-{other} --transport tcp")).unwrap();
+    }
+    let mut guest = console(&lab, 1);
+    guest.run("! [ -e /tmp/failed ] && grep -q fio /proc/*/comm").unwrap();
+    assert_written(&mut guest, DISKS, "kept");
+}
+
+/// The idle hosts took the quorum along. The guest on the last one hung in `sync`, and lost its file.
+#[test]
+fn a_shutdown_of_all_hosts_or_of_the_cluster_loses_no_write() {
+    let (mut lab, mut guest) = start(&["nbd"]);
+    lab.on_all("xsan-cli node announce-shutdown").unwrap();
+    std::thread::scope(|scope| {
+        let lab = &lab;
+        let idle = [2, 3].map(|number| scope.spawn(move || lab.run(number, STOP_NODE)));
+        for number in [2, 3] {
+            lab.wait_for(number, "cat /var/log/node.log", "the stop waits for the guests of").unwrap();
+        }
+        write(&mut guest, "vda vdb", "last");
+        lab.run(1, &format!("virsh destroy web; {STOP_NODE}")).unwrap();
+        idle.into_iter().for_each(|thread| drop(thread.join().unwrap().unwrap()));
+    });
+    (1..=3).for_each(|number| lab.switch_off(number).unwrap());
+    lab.switch_all_on().unwrap();
+    lab.wait_for(2, "xsan-cli vm info web", "running\n").unwrap();
+    let mut guest = console(&lab, 1);
+    assert_written(&mut guest, "vda vdb", "last");
+
+    // This guest is not protected, and cannot shut down while it is paused.
+    lab.define("plain", "/usr/bin/virt-install --memory 64", &[]).unwrap();
+    lab.run(1, "virsh start --paused plain; xsan-cli fs create home; mkdir home; xsan-mount home home")
+        .unwrap();
+    lab.refuses(2, "xsan-cli cluster shutdown --yes", "file system home is mounted");
+    lab.run(1, "umount home").unwrap();
+    lab.wait_for(2, "xsan-cli --json cluster shutdown --dry-run", "\"other_clients\": []").unwrap();
+    std::thread::scope(|scope| {
+        let shutdown = scope.spawn(|| lab.run(2, "xsan-cli cluster shutdown --yes"));
+        lab.wait_for(3, "cat /var/log/node.log", "the stop waits for the guests of host-1").unwrap();
+        write(&mut guest, "vda vdb", "again");
+        // The guest has no program for its power button.
+        guest.run("(sleep 1; poweroff -f) > /dev/null & :").unwrap();
+        shutdown.join().unwrap().unwrap();
+    });
+    lab.on_all(&format!("flock /var/lib/xsan/node.lock rm /run/node.pid; {START_NODE}")).unwrap();
+    lab.wait_for(2, "xsan-cli vm info web", "running\n").unwrap();
+    lab.wait_for(1, "virsh domstate plain", "paused").unwrap();
+    assert_written(&mut console(&lab, 1), "vda vdb", "again");
+    lab.run(1, "xsan-cli health --wait").unwrap();
+}

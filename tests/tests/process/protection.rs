@@ -1,0 +1,316 @@
+//! Protected guests on three hosts with their own libvirtd. These guests never boot; `guests::restarts` has others.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::support::wait::{Look, until};
+
+use crate::quick_start::hosts::{DEADLINE, Host, Network, START_SERVICES};
+
+/// The shortest `guest-restart-delay`.
+pub const DELAY: Duration = Duration::from_secs(10);
+/// Prints the state of a guest's QEMU as the kernel has it, or nothing.
+const QEMU_STATE: &str =
+    "cut -d' ' -f3 /proc/$(cat /run/libvirt/qemu/NAME.pid 2>&- || echo 0)/stat 2>&- || :";
+pub const STOP_NODE: &str = r#"kill "$(cat /run/node.pid)"; flock /var/lib/xsan/node.lock rm /run/node.pid"#;
+pub const START_NODE: &str = "systemctl enable xsan-node.service --now";
+const MACHINE: &str = "--import --noreboot --noautoconsole --osinfo linux2020 --cpu qemu64 --network none --graphics none \
+    --memorybacking source.type=memfd,access.mode=shared --memballoon none --rng none --controller usb,model=none";
+
+/// A cluster of three hosts, each with the pool `pool`.
+pub struct Lab {
+    // Fields are dropped in order.
+    hosts: BTreeMap<u8, Host>,
+    pub network: Network,
+    _directory: Cluster,
+}
+
+impl Lab {
+    pub fn start() -> Result<Self> {
+        let directory = Cluster::prepare(NodeOptions::default())?;
+        let network = Network::start(directory.directory())?;
+        let hosts = Result::<_>::from_iter((1..=3).map(|number| Ok((number, network.switch_on(number)?))))?;
+        let lab = Self { hosts, network, _directory: directory };
+        let printed = lab.run(1, "xsan-cli init --devices /dev/sdb")?;
+        for (number, token) in (2..).zip(printed.split(' ').filter(|word| word.starts_with("xsan1-"))) {
+            lab.run(number, &format!("xsan-cli join {token} --devices /dev/sdb"))?;
+        }
+        lab.run(1, "xsan-cli volume create --name parent --size 10GB")?;
+        lab.on_all("systemctl enable libvirtd.service --now; xsan-cli libvirt create-pool --pool-name pool --volume-name parent")?;
+        lab.run(
+            1,
+            &format!("xsan-cli cluster set guest-restart-delay {}s; xsan-cli health --wait", DELAY.as_secs()),
+        )?;
+        Ok(lab)
+    }
+
+    pub fn host(&self, number: u8) -> &Host {
+        &self.hosts[&number]
+    }
+
+    /// Runs a script that must succeed, and returns its output.
+    pub fn run(&self, number: u8, script: &str) -> Result<String> {
+        let answer = self.host(number).run(script)?.succeeded().with_context(|| self.logs())?;
+        Ok(answer.stdout.trim().to_owned())
+    }
+
+    #[track_caller]
+    pub fn refuses(&self, number: u8, script: &str, reason: &str) {
+        let answer = self.host(number).run(script).unwrap();
+        assert!(answer.exit_code != Some(0) && answer.stdout.contains(reason), "{script}: {answer:?}");
+    }
+
+    /// Runs a script on all hosts at once.
+    pub fn on_all(&self, script: &str) -> Result<()> {
+        std::thread::scope(|scope| {
+            let threads =
+                Vec::from_iter(self.hosts.keys().map(|number| scope.spawn(|| self.run(*number, script))));
+            threads.into_iter().try_for_each(|thread| thread.join().unwrap().map(drop))
+        })
+    }
+
+    fn logs(&self) -> String {
+        let log = |host: &Host| {
+            host.run("hostname; grep -i 'guest\\|libvirt' /var/log/node.log | tail -n 8")
+                .map(|log| log.stdout)
+        };
+        self.hosts.values().flat_map(log).collect()
+    }
+
+    /// Repeats a script until its output has this text.
+    pub fn wait_for(&self, number: u8, script: &str, text: &str) -> Result<()> {
+        let shown = until(&format!("{text} from {script}"), DEADLINE / 2, || {
+            let output = self.host(number).run(script)?.stdout;
+            Ok(if output.contains(text) { Look::Done(()) } else { Look::NotYet(output) })
+        });
+        shown.with_context(|| self.logs())
+    }
+
+    /// Defines a guest on the first host, with a new disk of each of these kinds. `install` is a `virt-install`.
+    pub fn define(&self, name: &str, install: &str, buses: &[&str]) -> Result<()> {
+        self.run(1, &format!("virsh vol-create-as pool {name} 16M; {install} {MACHINE} --name {name} --disk vol=pool/{name}"))?;
+        buses.iter().try_for_each(|bus| {
+            let create = format!("xsan-cli volume create --name {name}-{bus} --size 16MiB");
+            self.run(1, &format!("{create}; xsan-cli vm attach {name} {name}-{bus} --bus {bus}")).map(drop)
+        })
+    }
+
+    pub fn info(&self, number: u8, guest: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.run(number, &format!("xsan-cli --json vm info {guest}"))?)?)
+    }
+
+    /// Waits until a guest runs on another host than `old`, and returns that host. `asked` must be up.
+    pub fn wait_elsewhere(&self, asked: u8, guest: &str, old: u8) -> Result<u8> {
+        let found = until(&format!("{guest} to run elsewhere"), DEADLINE / 2, || {
+            let info = self.info(asked, guest)?;
+            let number = info["node"].as_str().and_then(|name| name.strip_prefix("host-")?.parse().ok());
+            let number = number.filter(|number| *number != old && info["state"] == "running");
+            Ok(number.map_or_else(|| Look::NotYet(info.to_string()), Look::Done))
+        });
+        found.with_context(|| self.logs())
+    }
+
+    pub fn qemu_state(&self, number: u8, guest: &str) -> Result<String> {
+        self.run(number, &QEMU_STATE.replace("NAME", guest))
+    }
+
+    pub fn wait_for_qemu(&self, number: u8, guest: &str, state: &str) -> Result<()> {
+        self.wait_for(
+            number,
+            &format!("echo \"<$({})>\"", QEMU_STATE.replace("NAME", guest)),
+            &format!("<{state}>"),
+        )
+    }
+
+    pub fn switch_off(&mut self, number: u8) -> Result<()> {
+        self.network.switch_off(self.hosts.remove(&number).context("the host is off")?)
+    }
+
+    pub fn switch_on(&mut self, number: u8) -> Result<()> {
+        self.hosts.insert(number, self.network.switch_on(number)?);
+        Ok(())
+    }
+
+    /// A node is ready only with a quorum, so the hosts boot at once.
+    pub fn switch_all_on(&mut self) -> Result<()> {
+        self.hosts = Result::<_>::from_iter((1..=3).map(|number| Ok((number, self.network.boot(number)?))))?;
+        self.on_all(START_SERVICES)
+    }
+}
+
+const IDLE: &str = "/usr/bin/virt-install --memory 64 --vcpus 1";
+
+#[test]
+fn a_guest_restarts_once_whatever_happens_to_its_host() {
+    let lab = Lab::start().unwrap();
+    lab.define("web", IDLE, &["nbd", "vhost-user"]).unwrap();
+    lab.run(1, "virsh autostart web; virsh start web; xsan-cli vm protect web --priority high").unwrap();
+    lab.wait_for(1, "virsh dominfo web", "Autostart:      disable").unwrap();
+    assert!(lab.run(2, "xsan-cli node safe-to-stop host-1").unwrap().contains("the guests web run"));
+
+    // A cut host pauses its run before the next one starts, and ends it at its return.
+    lab.network.set_link(1, false).unwrap();
+    lab.wait_for(2, "xsan-cli health", "its guests web restart on other hosts").unwrap();
+    let second = lab.wait_elsewhere(2, "web", 1).unwrap();
+    assert_eq!(lab.qemu_state(1, "web").unwrap(), "T");
+    lab.network.set_link(1, true).unwrap();
+    lab.wait_for_qemu(1, "web", "").unwrap();
+    lab.wait_for(1, "echo \"<$(virsh list --all --name)>\"", "<>").unwrap();
+    lab.run(1, "xsan-cli health --wait; xsan-cli events | grep 'guest web of host-1 starts at'").unwrap();
+
+    // The unit's hook pauses the guests of a node that is killed.
+    let kill = "kill -KILL $(cat /run/node.pid); flock /var/lib/xsan/node.lock rm /run/node.pid";
+    lab.run(second, &format!("{kill}; xsan-control --data-dir /var/lib/xsan --pause-guests")).unwrap();
+    lab.wait_for_qemu(second, "web", "T").unwrap();
+    let third = lab.wait_elsewhere(1, "web", second).unwrap();
+    lab.run(second, START_NODE).unwrap();
+    lab.wait_for_qemu(second, "web", "").unwrap();
+    lab.run(second, "xsan-cli health --wait").unwrap();
+
+    // A whole host stands still, and then goes on.
+    let all = "for file in node libvirtd libvirt/qemu/web; do echo $(cat /run/$file.pid); done; pgrep -P $(cat /run/node.pid)";
+    let all = lab.run(third, all).unwrap().replace('\n', " ");
+    lab.run(third, &format!("kill -STOP {all}")).unwrap();
+    let fourth = lab.wait_elsewhere(second, "web", third).unwrap();
+    lab.run(third, &format!("kill -CONT {all}")).unwrap();
+    let resumed = Instant::now();
+    until("the old run to stop", DEADLINE, || {
+        let state = lab.qemu_state(third, "web")?;
+        Ok(if ["", "T", "Z"].contains(&state.as_str()) { Look::Done(()) } else { Look::NotYet(state) })
+    })
+    .unwrap();
+    println!("the old run stopped {:.2?} after its host went on", resumed.elapsed());
+    lab.wait_for_qemu(third, "web", "").unwrap();
+
+    // A QEMU that crashes starts again. One that an operator ends does not, and its undefine ends the record.
+    let first_id = lab.run(fourth, "virsh domid web; kill -KILL $(cat /run/libvirt/qemu/web.pid)").unwrap();
+    lab.wait_for(
+        fourth,
+        &format!("virsh domid web | grep -vx '{first_id}' | grep -q '[0-9]' && echo again"),
+        "again",
+    )
+    .unwrap();
+    lab.wait_for(fourth, "xsan-cli vm info web", "running\n").unwrap();
+    lab.run(fourth, "virsh destroy web").unwrap();
+    lab.wait_for(second, "xsan-cli --json vm info web", "\"wanted\": false").unwrap();
+    lab.refuses(second, "xsan-cli volume delete --yes web-nbd", "protected guest web");
+    lab.run(fourth, "virsh undefine web --storage vda").unwrap();
+    lab.refuses(second, "xsan-cli vm info web", "guest web is unknown");
+    lab.refuses(second, "xsan-cli volume info pool/web", "does not exist");
+}
+
+#[test]
+fn a_clean_stop_a_dead_libvirtd_and_a_lost_quorum_restart_nothing() {
+    let lab = Lab::start().unwrap();
+    lab.define("web", IDLE, &[]).unwrap();
+    lab.define("plain", IDLE, &["nbd"]).unwrap();
+    lab.run(1, "virsh start web; virsh start plain; xsan-cli vm protect web").unwrap();
+    let pid = || lab.run(1, "cat /run/libvirt/qemu/web.pid").unwrap();
+    let first = pid();
+
+    lab.run(
+        1,
+        &format!(
+            "kill -KILL $(cat /run/libvirtd.pid); {STOP_NODE}; xsan-control --data-dir /var/lib/xsan --pause-guests"
+        ),
+    )
+    .unwrap();
+    // The guests of a silent host were missing in this list.
+    let listed: Value = serde_json::from_str(&lab.run(2, "xsan-cli --json vm list").unwrap()).unwrap();
+    let listed = Vec::from_iter(
+        listed.as_array().unwrap().iter().map(|one| format!("{} {}", one["vm"], one["state"])),
+    );
+    assert_eq!(listed, [r#""plain" "unknown""#, r#""web" "unknown""#]);
+    lab.wait_for(2, "xsan-cli health", "do not restart elsewhere").unwrap();
+    lab.wait_for(2, "xsan-cli events", "node host-1 had the running guests").unwrap();
+    lab.refuses(2, "xsan-cli vm start plain --on host-2", "only host-1 has its definition");
+    // Nothing shows that a restart is not due, so this test has to sleep.
+    std::thread::sleep(DELAY + DELAY / 4);
+    assert_ne!(lab.qemu_state(1, "web").unwrap(), "T");
+    lab.run(1, &format!("{START_NODE}; xsan-cli health --wait")).unwrap();
+
+    lab.network.set_link(2, false).unwrap();
+    lab.network.set_link(3, false).unwrap();
+    lab.wait_for_qemu(1, "web", "T").unwrap();
+    assert_ne!(lab.qemu_state(1, "plain").unwrap(), "T");
+    std::thread::sleep(DELAY);
+    lab.network.set_link(2, true).unwrap();
+    lab.network.set_link(3, true).unwrap();
+    lab.wait_for_qemu(1, "web", "S").unwrap();
+    lab.run(1, "systemctl enable libvirtd.service --now").unwrap();
+    lab.wait_for(2, "xsan-cli vm info web", "running\n").unwrap();
+    assert_eq!((pid(), &lab.info(2, "web").unwrap()["node"]), (first, &"host-1".into()));
+
+    // The disk of a guest that is shut off looked like an orphan.
+    lab.run(1, "virsh destroy plain").unwrap();
+    lab.wait_for(2, "xsan-cli volume info plain-nbd", "guest plain at host-1, which is shut off").unwrap();
+    lab.run(2, "xsan-cli volume list | grep 'plain-nbd .* plain$'").unwrap();
+    lab.run(2, "xsan-cli volume delete --yes plain-nbd 2>&1 | grep 'was a disk of guest plain at host-1'")
+        .unwrap();
+}
+
+/// The old memory resumed after another host had written to the disk, and the synced files were gone.
+#[test]
+fn a_managed_save_keeps_its_disks_or_is_refused() {
+    let mut lab = Lab::start().unwrap();
+    lab.define("file", IDLE, &[]).unwrap();
+    lab.define("nbd", IDLE, &["nbd"]).unwrap();
+    lab.run(1, "virsh detach-disk --config nbd vda").unwrap();
+    for guest in ["file", "nbd"] {
+        let xml = lab.run(1, &format!("virsh dumpxml {guest}")).unwrap();
+        lab.run(
+            2,
+            &format!("virsh pool-refresh pool; cat > guest.xml <<'END'\n{xml}\nEND\nvirsh define guest.xml"),
+        )
+        .unwrap();
+        lab.run(1, &format!("virsh start {guest}; virsh managedsave {guest}")).unwrap();
+        lab.refuses(2, &format!("virsh start {guest}"), if guest == "nbd" { "saved memory" } else { "busy" });
+        lab.run(1, &format!("virsh start {guest}; virsh managedsave {guest}")).unwrap();
+    }
+    lab.refuses(2, "xsan-cli volume delete --yes nbd-nbd", "nbd at host-1, whose saved memory");
+    lab.run(2, "xsan-cli volume export nbd-nbd copy.raw; xsan-cli volume export pool/file file.raw").unwrap();
+
+    lab.switch_off(1).unwrap();
+    lab.run(2, "virsh start file; virsh start nbd; virsh destroy file; virsh destroy nbd").unwrap();
+    lab.switch_on(1).unwrap();
+    lab.wait_for(1, "xsan-cli health", "run virsh managedsave-remove").unwrap();
+    lab.wait_for(1, "virsh pool-info pool", "running").unwrap();
+    lab.refuses(1, "virsh start nbd", "no longer fits");
+    lab.refuses(1, "virsh start file", "busy");
+    lab.run(1, "virsh start --force-boot nbd; virsh managedsave-remove file; virsh start file; xsan-cli health --wait").unwrap();
+}
+
+#[test]
+fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
+    let lab = Lab::start().unwrap();
+    lab.run(1, "truncate -s 1M /var/lib/install.iso").unwrap();
+    lab.define("iso", &format!("{IDLE} --disk /var/lib/install.iso,device=cdrom"), &[]).unwrap();
+    lab.run(1, "virsh start iso").unwrap();
+    lab.refuses(1, "xsan-cli vm protect iso", "because of its disk sda");
+    lab.refuses(2, "xsan-cli node evacuate host-1", "only its host has its disk sda");
+    lab.run(1, "virsh change-media iso sda --eject --force --live --config; xsan-cli vm protect iso")
+        .unwrap();
+    lab.refuses(2, "xsan-cli vm move iso --to host-2 --transport tls", "stays at host-1");
+    lab.run(2, "xsan-cli node evacuate host-1 --transport tcp | grep 'iso  *host-1  *host-.  *moved'")
+        .unwrap();
+    lab.run(
+        2,
+        "xsan-cli node evacuate host-1 --back --transport tcp; xsan-cli vm info iso | grep 'Node  *host-1'",
+    )
+    .unwrap();
+    lab.run(1, "virsh destroy iso").unwrap();
+
+    lab.define("efi", "/usr/bin/virt-install --memory 128 --vcpus 1 --boot uefi --tpm none", &[]).unwrap();
+    lab.run(1, "virsh start --paused efi").unwrap();
+    // `vm snapshot` left the variables out without a word.
+    lab.run(1, "xsan-cli vm snapshot efi a | grep 'lack data of nvram'").unwrap();
+    lab.refuses(1, "xsan-cli vm protect efi", "shut it down");
+    lab.run(1, "virsh destroy efi; xsan-cli vm protect efi").unwrap();
+    lab.run(1, "cmp /var/lib/libvirt/qemu/nvram/efi_VARS.fd /run/xsan/pools/pool/*.nvram").unwrap();
+    lab.run(1, "xsan-cli vm snapshot efi b | grep '.nvram@b'; xsan-cli vm start efi --on host-3").unwrap();
+    lab.run(3, "virsh dumpxml efi | grep /run/xsan/pools/pool/.*.nvram").unwrap();
+}
