@@ -3,6 +3,7 @@
 pub mod child;
 pub mod exit;
 pub mod init;
+pub mod memory;
 pub mod notify;
 pub mod open_files;
 pub mod restart;

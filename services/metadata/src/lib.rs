@@ -79,6 +79,7 @@ pub fn main() -> ExitCode {
     };
     open_files::raise_limit();
     xsan_common::process::writeback::serve();
+    xsan_common::process::memory::keep_small();
     let result = tokio::runtime::Runtime::new().and_then(|runtime| {
         let result = runtime.block_on(run(config));
         // A checkpoint may wait for its volume, and the next service does not need it.

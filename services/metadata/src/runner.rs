@@ -138,8 +138,6 @@ impl Runner {
                     result
                 });
             let _ = ended.send(result);
-            drop(inbox);
-            return_free_memory();
         });
         let end = async move {
             match thread {
@@ -160,15 +158,6 @@ impl Runner {
     /// Drops `caller` if the service ends without an answer.
     pub fn submit(&self, caller: oneshot::Sender<Reply>, request: Request) {
         let _ = self.events.send(Event::Request((caller, Timed::begin(&request)), Box::new(request)));
-    }
-}
-
-/// glibc keeps the memory of an ended service in the arena of its thread. The next service gets another arena.
-fn return_free_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the call takes no pointer, and only gives free pages back.
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
 

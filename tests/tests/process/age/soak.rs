@@ -20,6 +20,8 @@ use super::{DEADLINE, PAGE};
 /// The first measurement follows this many rounds, and the second one ten times as many.
 const ROUNDS: usize = 50;
 const THREADS: usize = 5;
+/// A cluster remembers this many deleted users and keys, for its audit.
+const REMEMBERED: usize = 256;
 const GROWTH_PERCENT_MAX: u64 = 10;
 
 type Sizes = BTreeMap<String, u64>;
@@ -116,6 +118,21 @@ fn run_rounds(subject: &Subject, numbers: Range<usize>) {
     });
 }
 
+/// Their growth ends at a bound, which the first rounds alone would not reach.
+fn fill_bounded_lists(cluster: &Cluster) -> Result<()> {
+    (0..REMEMBERED).try_for_each(|number| {
+        let (name, directory) = (format!("early{number}"), cluster.directory().display());
+        [
+            format!("user create {name} --role viewer --out {directory}/{name}"),
+            format!("user delete --yes {name}"),
+            format!("key create {name}"),
+            format!("key delete {name}"),
+        ]
+        .iter()
+        .try_for_each(|line| cluster.run_in_the_end(line).map(drop))
+    })
+}
+
 fn entries(directory: &Path) -> Result<u64> {
     fs::read_dir(directory)?.try_fold(0, |count, entry| {
         let entry = entry?;
@@ -159,6 +176,7 @@ fn ten_times_the_deleted_objects_leave_no_more_behind() {
     let mount = Mount::start(cluster, 0, "home").unwrap();
     let subject = Subject { mount, hosts: [0, 1].map(|index| Host::start(cluster, index).unwrap()), sites };
     let cluster = &subject.sites.clusters[0];
+    fill_bounded_lists(cluster).unwrap();
     run_rounds(&subject, 0..ROUNDS);
     super::wait_for_layers(cluster, 0);
     // Only the logs and the reserves of the object store and the file system stay.
