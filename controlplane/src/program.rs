@@ -9,6 +9,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use xsan_common::config::NodeConfig;
 use xsan_common::logging;
 use xsan_common::process::{exit, open_files};
+use xsan_control_guests::pause;
 use xsan_control_raft::state_machine;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::StoreId;
@@ -42,6 +43,9 @@ struct Arguments {
     /// Only pause the protected guests, if the node has ended without a clean stop.
     #[arg(long)]
     pause_guests: bool,
+    /// Only end the guests that are paused like that, because the host shuts down.
+    #[arg(long, conflicts_with = "pause_guests")]
+    end_paused_guests: bool,
 }
 
 /// Why the process ends without a signal.
@@ -73,11 +77,13 @@ impl Failure {
 
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if arguments.pause_guests {
-        if let count @ 1.. = xsan_control_guests::pause::after_stop(&arguments.data_dir) {
-            logging::output::note(format_args!(
-                "{count} protected guests are paused until the node has a lease"
-            ));
+    if arguments.pause_guests || arguments.end_paused_guests {
+        let (count, effect) = match arguments.pause_guests {
+            true => (pause::after_stop(&arguments.data_dir), "paused until the node has a lease"),
+            false => (pause::end_paused(&arguments.data_dir), "ended, because they were paused"),
+        };
+        if count > 0 {
+            logging::output::note(format_args!("{count} protected guests are {effect}"));
         }
         return ExitCode::SUCCESS;
     }
@@ -91,6 +97,7 @@ pub fn main() -> ExitCode {
     };
     open_files::raise_limit();
     xsan_common::process::writeback::serve();
+    xsan_common::process::memory::keep_small();
     suspect_state_after_panic(arguments.data_dir.join("control/state.sled"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result =

@@ -13,7 +13,7 @@ use super::notify;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Covers one attempt of the control process to record the stop.
 const ANSWER_WAIT: Duration = Duration::from_secs(6);
-/// The bound for all waits together.
+/// The bound for all waits together, unless one of them is longer.
 const WAIT_MAX: Duration = Duration::from_secs(900);
 /// The time that systemd grants after each question: that of `TimeoutStopSec`, and one answer.
 const STOP_TIME: Duration = Duration::from_secs(40);
@@ -38,7 +38,8 @@ pub async fn prepare(config: &NodeConfig, trust: Trust) {
             tracing::info!("the stop waits for {}; a second signal ends the wait", reply.waits_for);
             last = (reply.waits_for, Instant::now());
         }
-        if last.1.elapsed() >= Duration::from_millis(reply.wait_ms_max) || started.elapsed() >= WAIT_MAX {
+        let wait = Duration::from_millis(reply.wait_ms_max);
+        if last.1.elapsed() >= wait || started.elapsed() >= WAIT_MAX.max(wait) {
             return tracing::warn!("the stop no longer waits for {}", last.0);
         }
         sleep(POLL_INTERVAL).await;

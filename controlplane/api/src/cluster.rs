@@ -87,6 +87,24 @@ pub async fn change_settings(
     if request.guest_restart_delay_ms.is_some() {
         check_level(&state, FeatureLevel::GUESTS, "guest-restart-delay can be set")?;
     }
+    if request
+        .guest_restart_delay_ms
+        .is_some_and(|ms| Duration::from_millis(ms) < state.settings().guest_restart_delay)
+    {
+        // That node would pause its guests by the longer delay, after their restart.
+        let survey = crate::observe::survey::Survey::of_leader(context).await;
+        let is_cut = |guest: &&proto::GuestRecord| {
+            guest.is_wanted && guest.is_active() && !survey.serves(xsan_protocol::ids::NodeId(guest.node))
+        };
+        if let Some(guest) = state.guests().iter().find(is_cut) {
+            let problem = "its node is down, and would not learn of a shorter guest-restart-delay; wait, or use xsan-cli vm start --force";
+            return Err(xsan_control_core::state::error::StateError::GuestRefused {
+                name: guest.name().to_owned(),
+                problem: problem.to_owned(),
+            }
+            .into());
+        }
+    }
     if request.home_delay_ms.is_some() {
         check_level(&state, FeatureLevel::HOMES, "home-delay can be set")?;
     }

@@ -21,7 +21,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
-use xsan_protocol::proto::{FileUse, GuestRecord, Hold, HoldMode};
+use xsan_protocol::proto::{FileUse, Hold, HoldMode};
 
 use super::messages::{Guest, Request};
 use super::{Guests, disks, libvirt};
@@ -241,16 +241,6 @@ impl Guests {
     /// 306 `VolumeAttached`: some of them stay.
     pub async fn outlast_all(&self, _: Real, id: VolumeId) -> Result<(), ProposeError> {
         self.outlast(id, |state| state.holds().valid(id).cloned().collect()).await
-    }
-
-    /// Like `outlast_all`, for the holds of one guest.
-    pub async fn outlast_guest(&self, _: Real, guest: &GuestRecord) -> Result<(), ProposeError> {
-        let holds = |id| {
-            move |state: &ClusterState| {
-                state.holds().valid(id).filter(|hold| hold.uuid == guest.uuid).cloned().collect()
-            }
-        };
-        join_all(guest.volumes().map(|id| self.outlast(id, holds(id)))).await.into_iter().collect()
     }
 
     /// Like `outlast_all`, for some of the holds.

@@ -25,6 +25,7 @@ use xsan_protocol::proto::{Hold, HoldMode, HoldOrigin};
 use super::admit::has_exited;
 use super::disks::{self, OWNER, Use};
 use super::messages::{Guest, Source, State};
+use super::records::is_stop_unreported;
 use super::{Guests, Report, TICK};
 
 /// libvirt lists a new disk only after QEMU has opened it, but within this time.
@@ -107,7 +108,13 @@ impl HoldTracker {
                 report.and_then(|report| report.find(&hold.uuid)).is_some_and(|one| one.has_saved_memory);
             let may_be_saved =
                 state.feature_level() >= FeatureLevel::GUESTS && hold.origin() == HoldOrigin::Libvirt;
+            let record = state.guests().get(&hold.uuid).filter(|_| may_be_saved);
+            let stopped = report.and_then(|report| report.find(&hold.uuid));
+            let awaits_report = guest.is_some()
+                || record.zip(stopped).is_some_and(|(record, guest)| is_stop_unreported(record, guest));
             let has_ended = match (report, guest) {
+                // It may belong to a save that was made without a quorum.
+                (None, _) if hold.is_lost && record.is_some() => false,
                 _ if is_saved && may_be_saved => false,
                 (Some(_), Some(guest)) if hold.is_saved => {
                     let is_listed =
@@ -115,7 +122,7 @@ impl HoldTracker {
                     guest.state == State::Running && (hold.is_lost || !is_listed)
                 }
                 (report, _) if hold.is_saved => report.is_some(),
-                (_, Some(_)) if has_exited(hold) && may_be_saved => {
+                _ if has_exited(hold) && may_be_saved && awaits_report => {
                     let since = *self
                         .exited_since
                         .entry(key)

@@ -53,7 +53,7 @@ pub enum Request {
         guest: String,
         drops_save: bool,
     },
-    /// Presses the power button, or makes a managed save.
+    /// Presses the power button, unless it makes a managed save.
     Stop {
         guest: String,
         saves: bool,
@@ -169,7 +169,7 @@ pub struct Guest {
 }
 
 /// The name of the disk that stands for the UEFI variables.
-pub const VARIABLES: &str = "nvram";
+pub const VARIABLES: &str = xsan_protocol::proto::GuestRecord::VARIABLES;
 
 pub fn digest(xml: &str) -> u64 {
     xsan_protocol::checksum::crc64(xml.as_bytes())

@@ -124,6 +124,8 @@ fn refused(message: String) -> LibvirtError {
 impl Guests {
     async fn work(self, record: GuestRecord, work: Work, attempt: usize) {
         let (guest, done) = (record.uuid.clone(), Nothing {});
+        let connection = || self.report().map(|report| report.connection);
+        let before = connection();
         let result = match work {
             Work::Install => {
                 let xml = record.definition().filter(|_| !record.is_defined).map(str::to_owned);
@@ -148,6 +150,8 @@ impl Guests {
         let step = match (result, work) {
             (Ok(step), _) => step,
             (Err(error), Work::Migrate | Work::Prepare) => Some(Step::MigrationFailed(error.to_string())),
+            // libvirtd has ended meanwhile, so it has refused nothing.
+            (Err(_), _) if connection() != before => return,
             // For example, it has snapshots of libvirt. Its holds keep the old definition from doing harm.
             (Err(LibvirtError::Refused { .. }), Work::Undefine) => Some(Step::Undefined(done)),
             (Err(error), _) if attempt >= ATTEMPTS_MAX => Some(Step::StartFailed(error.to_string())),
@@ -205,12 +209,10 @@ impl Guests {
 
     async fn start(&self, record: &GuestRecord) -> Result<(), LibvirtError> {
         let (started, needs) = (Instant::now(), &record.seen().needs);
-        while let Some(need) =
-            libvirt::call::<Vec<String>>(Request::Lacking { needs: needs.clone() }).await?.first()
+        // In the end, libvirt decides: it may know better.
+        while started.elapsed() < NEEDS_WAIT / ATTEMPTS_MAX as u32
+            && !libvirt::call::<Vec<String>>(Request::Lacking { needs: needs.clone() }).await?.is_empty()
         {
-            if started.elapsed() >= NEEDS_WAIT / ATTEMPTS_MAX as u32 {
-                return Err(refused(format!("the host lacks {need}")));
-            }
             sleep(4 * TICK).await;
         }
         self.prepare_disks(record).await?;

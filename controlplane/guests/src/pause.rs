@@ -79,6 +79,15 @@ pub fn after_stop(data_dir: &Path) -> usize {
     Note::read(data_dir).map_or(0, |note| signal(&note.runs, Signal::STOP))
 }
 
+/// Ends the guests that are paused, because the host shuts down. libvirt would wait for their monitors for ever.
+pub fn end_paused(data_dir: &Path) -> usize {
+    let is_paused = |(pid, _): &&Run| {
+        std::fs::read_to_string(format!("/proc/{pid}/status"))
+            .is_ok_and(|status| status.contains("\nState:\tT"))
+    };
+    Note::read(data_dir).map_or(0, |note| signal(note.runs.iter().filter(is_paused), Signal::KILL))
+}
+
 /// A directory that hangs must not delay a pause.
 async fn keep_file(path: PathBuf, mut notes: watch::Receiver<Note>) {
     let mut has_failed = false;

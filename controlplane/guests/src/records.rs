@@ -138,6 +138,7 @@ impl Guests {
             bus: one.disk.source.bus().to_owned(),
             format: one.disk.format.clone(),
             is_backing: !one.is_top,
+            is_read_only: one.disk.is_read_only || one.volume.snapshot_of.is_some(),
         }));
         // libvirt names backing files only while the guest runs.
         if let Some(earlier) =
@@ -173,9 +174,11 @@ impl Guests {
             .any(|(_, hold)| hold.uuid == guest.uuid && hold.pid == 0 && !hold.is_saved);
         let lasting = [
             (guest.has_tpm, "the state of its TPM"),
-            (!guest.is_persistent && !is_arriving, "its transient definition"),
+            (!guest.is_persistent && !is_arriving, GuestRecord::TRANSIENT),
             (guest.definition_bytes > GUEST_DEFINITION_BYTES_MAX, "its definition of more than 64 KiB"),
             (is_unseen, "its QEMU, which the node cannot see"),
+            // A restart fences the old host's node, and not the one at the other end.
+            (uses.iter().any(|one| matches!(one.source, Source::NbdHost { .. })), "its disk over TCP"),
             (images.is_empty(), "its lack of volumes"),
         ];
         let state = match guest.state {
@@ -237,6 +240,10 @@ impl Recorder {
     }
 }
 
+pub(super) const fn is_stop_unreported(record: &GuestRecord, guest: &Guest) -> bool {
+    guest.was_stopped && record.is_wanted && !record.is_ordered
+}
+
 /// The step that brings the record of a listed guest up to date.
 async fn step_for(
     guests: &Guests,
@@ -246,9 +253,12 @@ async fn step_for(
     is_steady: bool,
 ) -> Option<Step> {
     let (is_off, node) = (guest.state == State::ShutOff, guests.handle.node().0);
+    // A stop on purpose must arrive before the end of its holds, which could pass the guest to the target of a migration.
+    let has_runs =
+        |record: &GuestRecord| !state.runs_of(record).is_empty() && !is_stop_unreported(record, guest);
     // The guest is between two states or hosts, or this is an old definition of it.
     if matches!(guest.state, State::Starting | State::Migrating | State::Saving)
-        || is_off && record.is_some_and(|record| record.node != node || !state.runs_of(record).is_empty())
+        || is_off && record.is_some_and(|record| record.node != node || has_runs(record))
     {
         return None;
     }

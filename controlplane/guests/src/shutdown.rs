@@ -30,8 +30,16 @@ impl Guests {
         loop {
             let (state, report) = (self.handle.state(), self.report());
             let holds = state.holds().at(node).map(|(_, hold)| hold);
-            let holds =
-                Vec::from_iter(holds.filter(|hold| !hold.is_lost && hold.origin() == HoldOrigin::Libvirt));
+            // A guest that has crashed writes nothing more.
+            let has_crashed = |uuid: &str| {
+                report
+                    .as_ref()
+                    .and_then(|report| report.find(uuid))
+                    .is_some_and(|one| one.state == State::Crashed)
+            };
+            let holds = Vec::from_iter(holds.filter(|hold| {
+                !hold.is_lost && hold.origin() == HoldOrigin::Libvirt && !has_crashed(&hold.uuid)
+            }));
             let running = report.iter().flat_map(|report| &report.host.guests);
             let running =
                 Vec::from_iter(running.filter(|guest| holds.iter().any(|hold| hold.uuid == guest.uuid)));

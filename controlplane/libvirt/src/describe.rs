@@ -72,13 +72,11 @@ pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result
 
 /// Also returns whether the guest was stopped on purpose.
 fn state(guest: &Domain) -> Result<(State, bool), Error> {
-    const ON_PURPOSE: [u32; 5] = [
+    const ON_PURPOSE: [u32; 4] = [
         sys::VIR_DOMAIN_SHUTOFF_SHUTDOWN,
         sys::VIR_DOMAIN_SHUTOFF_DESTROYED,
         sys::VIR_DOMAIN_SHUTOFF_SAVED,
         sys::VIR_DOMAIN_SHUTOFF_FROM_SNAPSHOT,
-        // It has moved to a host without a node.
-        sys::VIR_DOMAIN_SHUTOFF_MIGRATED,
     ];
     let (state, reason) = guest.get_state().map(|(state, reason)| (state, reason.cast_unsigned()))?;
     let state = match (state, reason) {

@@ -81,7 +81,9 @@ fn run(request: Request) -> Result<(), Failure> {
         Request::Start { guest, drops_save } => runs::start(connection, &guest, drops_save).and_then(answer),
         Request::Stop { guest, saves } => {
             let guest = existing(connection, &guest)?;
-            answer(if saves { guest.managed_save(0) } else { guest.shutdown() }.map(drop)?)
+            // libvirt saves no transient guest, and none with a device of the host.
+            let is_saved = saves && guest.managed_save(0).is_ok();
+            answer(if is_saved { Ok(0) } else { guest.shutdown() }.map(drop)?)
         }
         Request::Migrate { guest, uri, memory_uri } => {
             runs::migrate(connection, &guest, &uri, &memory_uri).and_then(answer)

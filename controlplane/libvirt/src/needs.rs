@@ -25,6 +25,8 @@ pub fn of(document: &Document<'_>) -> Vec<String> {
         needs.push(format!("machine {kind} {arch} {machine}"));
     }
     let cpu = child(root, "cpu").filter(|cpu| kind == "kvm" && cpu.attribute("mode") == Some("custom"));
+    // libvirt calls a model unusable even if the guest turns the missing features off.
+    let cpu = cpu.filter(|cpu| cpu.children().all(|feature| feature.attribute("policy") != Some("disable")));
     needs.extend(cpu.and_then(|cpu| child(cpu, "model")?.text()).map(|model| format!("processor {model}")));
     let files = ["kernel", "initrd", "loader"].into_iter().filter_map(|name| child(os?, name)?.text());
     needs.extend(files.map(|path| format!("file {path}")));
@@ -32,8 +34,13 @@ pub fn of(document: &Document<'_>) -> Vec<String> {
         devices(document).filter(|one| one.has_tag_name("interface")).filter_map(|one| child(one, "source"))
     {
         let network = source.attribute("network").map(|name| format!("network {name}"));
-        let device =
-            || source.attribute("bridge").or(source.attribute("dev")).map(|name| format!("interface {name}"));
+        let device = || {
+            source
+                .attribute("bridge")
+                .or(source.attribute("dev"))
+                .filter(|name| !name.starts_with('/'))
+                .map(|name| format!("interface {name}"))
+        };
         needs.extend(network.or_else(device));
     }
     let secrets =
@@ -45,7 +52,7 @@ pub fn of(document: &Document<'_>) -> Vec<String> {
 /// Names the devices that exist on one host only.
 pub fn local_devices(document: &Document<'_>) -> Vec<String> {
     let name = |device: Node<'_, '_>| match (device.tag_name().name(), device.attribute("type")) {
-        ("hostdev", _) | ("interface", Some("hostdev")) | ("tpm", _) if !is_emulated_tpm(device) => {
+        ("hostdev", _) | ("interface", Some("hostdev" | "vdpa")) | ("tpm", _) if !is_emulated_tpm(device) => {
             Some("a device of its host".to_owned())
         }
         ("filesystem", _) => {

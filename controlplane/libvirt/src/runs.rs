@@ -85,9 +85,10 @@ pub fn move_variables(connection: &Connect, guest: &str, to: &Path) -> Result<()
         io::copy(&mut from, &mut file).and_then(|_| file.sync_all())
     };
     let copied = match File::open(&from) {
-        _ if from == to => return Ok(()),
-        // libvirt makes them from its template at the first start.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(Failure::Other("it has no UEFI variables yet; start it once with virsh".to_owned()));
+        }
+        _ if from == to => return Err(Failure::Other(format!("{} is no volume", to.display()))),
         opened => opened.and_then(copy),
     };
     copied.map_err(|error| Failure::Other(format!("{} to {}: {error}", from.display(), to.display())))?;

@@ -9,6 +9,11 @@ use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestS
 const HOSTS_TRIED_MAX: usize = 3;
 
 impl GuestRecord {
+    /// The entry of `lasting_local` for a guest that libvirt forgets when it stops.
+    pub const TRANSIENT: &str = "its transient definition";
+    /// The name of the image with the UEFI variables.
+    pub const VARIABLES: &str = "nvram";
+
     pub fn seen(&self) -> &GuestSeen {
         static NOTHING: LazyLock<GuestSeen> = LazyLock::new(GuestSeen::default);
         self.seen.as_ref().unwrap_or(&NOTHING)

@@ -151,7 +151,11 @@ cluster! {
         sdk[protect_guest(request) -> Guest];
     /// Orders the start of a guest. An empty `node` lets the cluster choose.
     StartGuest: Operator changes Repeatable, needs GUESTS "the cluster starts guests",
-        sdk[start_guest(guest: &str, node: &str) -> Guest];
+        sdk[start_guest(guest: &str, node: &str, force: bool) -> Guest];
+    /// Gives all disks of a guest that is shut off the content of their snapshots.
+    RollBackGuest: Operator changes Once, needs GUESTS "the cluster records guests",
+        plans[dry_run],
+        sdk[roll_back_guest(request) -> RollBackGuestReply];
     /// Orders live migrations.
     MoveGuests: Operator changes Repeatable, needs GUESTS "the cluster moves guests",
         plans[dry_run],

@@ -167,8 +167,9 @@ fn a_guest_restarts_once_whatever_happens_to_its_host() {
     lab.run(second, &format!("{kill}; xsan-control --data-dir /var/lib/xsan --pause-guests")).unwrap();
     lab.wait_for_qemu(second, "web", "T").unwrap();
     let third = lab.wait_elsewhere(1, "web", second).unwrap();
-    lab.run(second, START_NODE).unwrap();
+    lab.run(second, "xsan-control --data-dir /var/lib/xsan --end-paused-guests").unwrap();
     lab.wait_for_qemu(second, "web", "").unwrap();
+    lab.run(second, START_NODE).unwrap();
     lab.run(second, "xsan-cli health --wait").unwrap();
 
     // A whole host stands still, and then goes on.
@@ -228,6 +229,7 @@ fn a_clean_stop_a_dead_libvirtd_and_a_lost_quorum_restart_nothing() {
     lab.wait_for(2, "xsan-cli health", "do not restart elsewhere").unwrap();
     lab.wait_for(2, "xsan-cli events", "node host-1 had the running guests").unwrap();
     lab.refuses(2, "xsan-cli vm start plain --on host-2", "only host-1 has its definition");
+    lab.refuses(2, "xsan-cli vm start web", "it may still run at host-1");
     // Nothing shows that a restart is not due, so this test has to sleep.
     std::thread::sleep(DELAY + DELAY / 4);
     assert_ne!(lab.qemu_state(1, "web").unwrap(), "T");
@@ -274,7 +276,12 @@ fn a_managed_save_keeps_its_disks_or_is_refused() {
     lab.refuses(2, "xsan-cli volume delete --yes nbd-nbd", "nbd at host-1, whose saved memory");
     lab.run(2, "xsan-cli volume export nbd-nbd copy.raw; xsan-cli volume export pool/file file.raw").unwrap();
 
+    lab.define("forced", IDLE, &[]).unwrap();
+    lab.run(1, "virsh start forced; xsan-cli vm protect forced; virsh managedsave forced").unwrap();
+    lab.wait_for(2, "xsan-cli vm info forced", "with saved memory").unwrap();
     lab.switch_off(1).unwrap();
+    lab.wait_for(2, "xsan-cli vm start forced", "give --force").unwrap();
+    lab.run(2, "xsan-cli vm start forced --force").unwrap();
     lab.run(2, "virsh start file; virsh start nbd; virsh destroy file; virsh destroy nbd").unwrap();
     lab.switch_on(1).unwrap();
     lab.wait_for(1, "xsan-cli health", "run virsh managedsave-remove").unwrap();
@@ -305,6 +312,7 @@ fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
     lab.run(1, "virsh destroy iso").unwrap();
 
     lab.define("efi", "/usr/bin/virt-install --memory 128 --vcpus 1 --boot uefi --tpm none", &[]).unwrap();
+    lab.refuses(1, "xsan-cli vm protect efi", "start it once");
     lab.run(1, "virsh start --paused efi").unwrap();
     // `vm snapshot` left the variables out without a word.
     lab.run(1, "xsan-cli vm snapshot efi a | grep 'lack data of nvram'").unwrap();
@@ -312,5 +320,21 @@ fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
     lab.run(1, "virsh destroy efi; xsan-cli vm protect efi").unwrap();
     lab.run(1, "cmp /var/lib/libvirt/qemu/nvram/efi_VARS.fd /run/xsan/pools/pool/*.nvram").unwrap();
     lab.run(1, "xsan-cli vm snapshot efi b | grep '.nvram@b'; xsan-cli vm start efi --on host-3").unwrap();
+    lab.refuses(2, "xsan-cli vm rollback --yes efi b", "running guest efi at host-3");
+    lab.run(
+        3,
+        "virsh destroy efi; cd /run/xsan/pools/pool; for file in efi *.nvram; do echo new 1<> $file; done",
+    )
+    .unwrap();
+    lab.refuses(3, "xsan-cli vm rollback --yes efi a", ".nvram@a does not exist");
+    let firsts = || {
+        lab.run(3, "cd /run/xsan/pools/pool; for file in efi *.nvram; do head -c 3 $file | tr '\\0' 0; done")
+            .unwrap()
+    };
+    assert_eq!(firsts(), "newnew");
+    lab.wait_for(3, "xsan-cli vm rollback --yes efi b", "rolled back to pool/efi@b, pool/").unwrap();
+    assert_eq!(firsts(), "000000");
     lab.run(3, "virsh dumpxml efi | grep /run/xsan/pools/pool/.*.nvram").unwrap();
+    lab.run(3, "cd /run/xsan/pools; for name in pool/efi@a pool/efi@b $(echo pool/*.nvram)@b; do xsan-cli snapshot delete --yes $name; done").unwrap();
+    lab.run(3, "virsh undefine efi --nvram --storage vda").unwrap();
 }

@@ -57,6 +57,9 @@ pub enum VmCommand {
         /// The node on whose host it starts. Default: its own host, or the best one if that is down
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
+        /// Take it from a host whose node is down. Make sure that this host is off, or two runs share their address
+        #[arg(long)]
+        force: bool,
     },
     /// Move a running virtual machine to another host, by libvirt's live migration
     #[command(after_help = "Example:\n  xsan-cli vm move web-7 --to node-002")]
@@ -119,6 +122,18 @@ pub enum VmCommand {
         /// Name of the snapshots
         name: String,
     },
+    /// Give all disks of a virtual machine the content of their snapshots, at once. It must be shut off
+    #[command(after_help = "Example:\n  xsan-cli vm rollback web-7 before-upgrade\n\n\
+        Volumes that another virtual machine has too stay as they are, and so does its definition.")]
+    Rollback {
+        /// Name or UUID of the virtual machine
+        vm: String,
+        /// The name that vm snapshot got
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -165,7 +180,10 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
             let request = ProtectGuestRequest { guest: vm.clone(), ..ProtectGuestRequest::default() };
             Ok(orders::show(&client.protect_guest(request).await.about("guest", &vm)?, as_json))
         }
-        VmCommand::Start { vm, on } => orders::start(client, &vm, &on.unwrap_or_default(), as_json).await,
+        VmCommand::Start { vm, on, force } => {
+            orders::start(client, &vm, &on.unwrap_or_default(), force, as_json).await
+        }
+        VmCommand::Rollback { vm, name, yes } => orders::roll_back(client, &vm, &name, yes, as_json).await,
         VmCommand::Move { vm, to, options } => {
             return orders::move_guests(
                 client,

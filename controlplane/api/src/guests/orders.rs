@@ -8,8 +8,8 @@ use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::guests::Choice;
 use xsan_control_core::timing::LEADER_WAIT;
-use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::guest_command::{Migrate, Nothing, Step};
+use xsan_protocol::ids::{NodeId, VolumeId};
+use xsan_protocol::proto::guest_command::{Migrate, Nothing, RollBack, Step};
 use xsan_protocol::proto::move_guests_request::Guests;
 use xsan_protocol::proto::{self, GuestCommand, GuestProtection, GuestRecord, HostPhase};
 
@@ -27,6 +27,7 @@ handlers! {
     GetGuest => |node, r| get(node, &r.guest).await;
     ProtectGuest => |node, r| protect(node, r).await;
     StartGuest => |node, r| start(node, r).await;
+    RollBackGuest => |node, r| roll_back(node, r).await;
     MoveGuests => |node, r| move_guests(node, r).await;
 }
 
@@ -50,9 +51,13 @@ async fn get(context: &Context, name: &str) -> Result<proto::Guest, ApiError> {
     Ok(describe(&survey, &choice, survey.state.guests().named(&uuid)?))
 }
 
-async fn commit(context: &Context, guest: &GuestRecord, node: NodeId, step: Step) -> Result<(), ApiError> {
+fn command(guest: &GuestRecord, node: NodeId, step: Step) -> Command {
     let command = GuestCommand { uuid: guest.uuid.clone(), turn: guest.turn, node: node.0, step: Some(step) };
-    Ok(context.handle.propose_and_apply(Command::ChangeGuest(command.into())).await.map(drop)?)
+    Command::ChangeGuest(command.into())
+}
+
+async fn commit(context: &Context, guest: &GuestRecord, node: NodeId, step: Step) -> Result<(), ApiError> {
+    Ok(context.handle.propose_and_apply(command(guest, node, step)).await.map(drop)?)
 }
 
 /// The record with everything that this host's libvirt has done before the call.
@@ -118,11 +123,56 @@ async fn start(context: &Context, request: proto::StartGuestRequest) -> Result<p
         return refuse(&guest, format!("{} is down, stops, or runs no libvirtd", state.node_name(node)));
     } else if let Some(objection) = choice.objection(&guest, node).filter(|_| node != own && is_possible) {
         return refuse(&guest, objection);
-    } else if !is_up(own) && is_possible {
-        context.guests.outlast_guest(context.handle.for_real().await, &guest).await?;
     }
-    commit(context, &guest, node, Step::Start(Nothing {})).await?;
+    // After a clean stop of its node, nothing pauses the old run.
+    let is_left_behind =
+        is_possible && !survey.serves(own) && state.holds_of(&guest).any(|hold| hold.node == own.0);
+    if is_left_behind && !request.force {
+        let host = state.node_name(own);
+        return refuse(
+            &guest,
+            format!("it may still run at {host}, or is saved there; if that host is off, give --force"),
+        );
+    }
+    let step = if is_left_behind { Step::ForceStart(Nothing {}) } else { Step::Start(Nothing {}) };
+    commit(context, &guest, node, step).await?;
     get(context, &guest.uuid).await
+}
+
+async fn roll_back(
+    context: &Context,
+    request: proto::RollBackGuestRequest,
+) -> Result<proto::RollBackGuestReply, ApiError> {
+    let (guest, state) = (current(context, &request.guest).await?, context.handle.state());
+    let (mut snapshots, mut reply) = (Vec::new(), proto::RollBackGuestReply::default());
+    for image in guest.seen().images.iter().filter(|image| !image.is_read_only) {
+        let Some(volume) = state.map().volumes.get(&VolumeId(image.volume)) else { continue };
+        let name = format!("{}@{}", volume.name, request.snapshot);
+        match (
+            state.guests().of(volume.id).find(|other| other.uuid != guest.uuid),
+            state.map().volume_named(&name),
+        ) {
+            (Some(other), _) => {
+                reply.left_out.push(format!("{}, which guest {} has too", volume.name, other.name()))
+            }
+            (None, None) => return Err(ApiError::SnapshotNotFound { name }),
+            (None, Some(snapshot)) if snapshots.contains(&snapshot.id.0) => {}
+            (None, Some(snapshot)) => {
+                snapshots.push(snapshot.id.0);
+                reply.snapshots.push(name);
+            }
+        }
+    }
+    reply.left_out.extend(guest.local_things().into_iter().map(|thing| format!("{thing}, which is local")));
+    if snapshots.is_empty() {
+        return refuse(&guest, "it has no writable volume of its own".to_owned());
+    }
+    let (node, step) = (context.handle.node(), Step::RollBack(RollBack { snapshots }));
+    match request.dry_run {
+        true => state.tried(&command(&guest, node, step)).map(drop).map_err(ApiError::Refused)?,
+        false => commit(context, &guest, node, step).await?,
+    }
+    Ok(reply)
 }
 
 async fn move_guests(
@@ -143,7 +193,10 @@ async fn move_guests(
         }
         Some(Guests::BackToNode(name)) => {
             let back = node(name)?;
-            (running().filter(|guest| guest.evacuated_from == back.0).collect(), Some(back))
+            (
+                running().filter(|guest| guest.evacuated_from == back.0 && guest.node != back.0).collect(),
+                Some(back),
+            )
         }
         None => return Err(ApiError::Invalid { field: "guests", object: "guests".to_owned() }),
     };

@@ -83,6 +83,16 @@ async fn other_clients(context: &Context, state: &ClusterState) -> Vec<String> {
         !volume.attached_nodes.iter().all(has_guest)
     });
     let mut clients = Vec::from_iter(used.map(|volume| format!("those of volume {}", volume.name)));
+    for guest in state.guests().iter().filter(|guest| !state.runs_of(guest).is_empty()) {
+        if guest.seen().lasting_local.iter().any(|thing| thing == proto::GuestRecord::TRANSIENT) {
+            clients.push(format!(
+                "guest {}, which is transient and would not return",
+                state.describe_guest(guest)
+            ));
+        } else if state.guests().host(NodeId(guest.node)).is_some_and(|host| host.memory_bytes == 0) {
+            clients.push(format!("guest {}, whose libvirtd does not run", state.describe_guest(guest)));
+        }
+    }
     let stores = state.catalog().stores.iter();
     let file_systems =
         stores.filter(|store| store.kind() == StoreKind::Files && !store.is_snapshot() && store.node != 0);
@@ -123,9 +133,8 @@ fn awaited(survey: &Survey, own: NodeId) -> Option<(String, Duration)> {
     if survey.health.is_empty() {
         return others().next().map(|_| ("a leader".to_owned(), LEADER_WAIT));
     }
-    let named = |phases: &[HostPhase]| {
-        let nodes =
-            others().filter(|node| survey.serves(node.id) && phases.contains(&state.host_phase(node.id)));
+    let named = |phase: HostPhase| {
+        let nodes = others().filter(|node| survey.serves(node.id) && state.host_phase(node.id) == phase);
         Some(shortened(nodes.map(|node| node.name.clone()).collect())).filter(|names| !names.is_empty())
     };
     let stays = |node| node != own && survey.serves(node) && state.host_phase(node) == HostPhase::Up;
@@ -133,13 +142,14 @@ fn awaited(survey: &Survey, own: NodeId) -> Option<(String, Duration)> {
     let is_needed = voters.contains(&own)
         && 2 * voters.iter().filter(|node| stays(**node)).count() <= voters.len()
         || !state.stopped_without(own, stays).is_empty();
-    // `cluster shutdown` takes the silence of its node for the end of all guests.
-    let stopping: &[_] =
-        if is_needed { &[HostPhase::Ordered, HostPhase::Closing] } else { &[HostPhase::Ordered] };
-    let guests = named(stopping).map(|names| (format!("the guests of {names}"), GUESTS_WAIT));
-    guests.or_else(|| {
-        Some((format!("a shutdown of {}", named(&[HostPhase::Up]).filter(|_| is_needed)?), ANNOUNCEMENT_WAIT))
-    })
+    // `cluster shutdown` has an operator, and takes the silence of its node for the end of all guests.
+    let waits = [
+        (HostPhase::Ordered, "the guests", Duration::MAX),
+        (HostPhase::Closing, "the guests", GUESTS_WAIT),
+        (HostPhase::Up, "a shutdown", ANNOUNCEMENT_WAIT),
+    ];
+    let mut waits = waits.into_iter().filter(|(phase, ..)| is_needed || *phase == HostPhase::Ordered);
+    waits.find_map(|(phase, what, wait)| Some((format!("{what} of {}", named(phase)?), wait)))
 }
 
 #[cfg(test)]

@@ -89,7 +89,10 @@ impl Restarts {
         if now.since(std::mem::replace(&mut self.decided, now)) >= HOST_SILENT {
             self.gone_since.clear();
         }
-        let is_gone = |node: &NodeId| leases.health(now, *node, state.registered(*node)) == Health::Gone;
+        // The time of a clean stop does not count: the node has paused nothing, and registers before its next lease.
+        let is_gone = |node: &NodeId| {
+            leases.health(now, *node, state.registered(*node)) == Health::Gone && !state.has_stopped(*node)
+        };
         let since = |node| {
             (node, self.gone_since.get(&node).copied().unwrap_or(now).max(leases.unleased_since(node)))
         };
@@ -98,7 +101,6 @@ impl Restarts {
             state.settings().guest_restart_delay / if Mutation::RestartBeforePause.is_on() { 4 } else { 1 };
         let is_dead = |(node, since): &(&NodeId, &BootTime)| {
             now.since(**since) >= delay
-                && !state.has_stopped(**node)
                 && !state.nodes().is_in_maintenance(**node)
                 && contacts.has_known(now, **node, HOST_APPEARS_MAX)
         };

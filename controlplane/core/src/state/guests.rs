@@ -23,7 +23,7 @@ use xsan_formats::proto::{
     StartFailure,
 };
 
-use super::command::{CommandError, Reply};
+use super::command::{CommandError, Reply, RollBack};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 pub use choice::Choice;
@@ -41,7 +41,7 @@ impl ClusterState {
     }
 
     /// The valid holds of a guest, on all hosts.
-    fn holds_of<'a>(&'a self, guest: &'a GuestRecord) -> impl Iterator<Item = &'a Hold> {
+    pub fn holds_of<'a>(&'a self, guest: &'a GuestRecord) -> impl Iterator<Item = &'a Hold> {
         guest.volumes().flat_map(|volume| self.holds.valid(volume)).filter(|hold| hold.uuid == guest.uuid)
     }
 
@@ -92,11 +92,20 @@ impl ClusterState {
             }
             Step::Start(_) => self.start_guest(&mut guest, node)?,
             Step::Restart(_) => self.restart_guest(&mut guest, node, touched)?,
+            Step::ForceStart(_) => {
+                (guest.is_wanted, guest.failures) = (guest.is_protected(), Vec::new());
+                self.restart_guest(&mut guest, node, touched)?;
+            }
             Step::StartFailed(reason) if is_host && !guest.has_failed_here() => {
                 guest.failures.push(StartFailure { node: node.0, reason: reason.clone() });
             }
             Step::Defined(_) if is_host => guest.is_defined = true,
             Step::Undefined(_) => guest.former_nodes.retain(|former| *former != node.0),
+            Step::RollBack(all) => {
+                for snapshot in all.snapshots.iter().copied() {
+                    self.roll_back(&RollBack { snapshot }, touched)?;
+                }
+            }
             Step::Migrate(order) => self.migrate(&mut guest, node, order)?,
             Step::Prepared(_) => {
                 guest

@@ -12,7 +12,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::Volume;
 use xsan_formats::objects::{describe_volume, is_internal};
-use xsan_formats::proto::{GuestRecord, Hold, HoldMode, Mirror, MirrorRole, ObjectStore, Task};
+use xsan_formats::proto::{GuestImage, GuestRecord, Hold, HoldMode, Mirror, MirrorRole, ObjectStore, Task};
 
 use super::ClusterState;
 use super::error::StateError;
@@ -163,7 +163,13 @@ impl ClusterState {
                 })
             }
             Use::ProtectedGuest => {
-                let protected = self.guests.of(id).filter(|guest| guest.is_protected());
+                // `virsh undefine --nvram` deletes the variables first.
+                let is_disk =
+                    |image: &GuestImage| image.volume == id.0 && image.target != GuestRecord::VARIABLES;
+                let protected = self
+                    .guests
+                    .of(id)
+                    .filter(|guest| guest.is_protected() && guest.seen().images.iter().any(is_disk));
                 let guests = unless_empty(protected.map(|guest| self.describe_guest(guest)))?;
                 Some(StateError::VolumeOfGuest { name: name(), guests })
             }

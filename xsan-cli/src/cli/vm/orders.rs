@@ -13,7 +13,7 @@ use xsan_common::process::exit;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::move_guests_request::Guests;
 use xsan_protocol::proto::{
-    Guest, GuestMove, GuestStatus, GuestTransport, MoveGuestsRequest, ShutDownRequest,
+    Guest, GuestMove, GuestStatus, GuestTransport, MoveGuestsRequest, RollBackGuestRequest, ShutDownRequest,
 };
 
 use crate::cli::require;
@@ -101,9 +101,15 @@ fn failed(guest: &Guest, problem: &str) -> Failure {
     ClientError::refused(Code::LibvirtFailed, object.clone(), &format!("{object} {problem}")).into()
 }
 
-pub async fn start(client: &ControlClient, vm: &str, node: &str, as_json: bool) -> Result<String, Failure> {
+pub async fn start(
+    client: &ControlClient,
+    vm: &str,
+    node: &str,
+    force: bool,
+    as_json: bool,
+) -> Result<String, Failure> {
     const START_WAIT: Duration = Duration::from_secs(300);
-    let ordered = client.start_guest(vm, node).await.about("guest", vm)?;
+    let ordered = client.start_guest(vm, node, force).await.about("guest", vm)?;
     let uuid = status_of(&ordered).uuid;
     let started =
         tokio::time::timeout(START_WAIT, follow(client, &uuid, |_, status| status.is_starting)).await;
@@ -115,6 +121,26 @@ pub async fn start(client: &ControlClient, vm: &str, node: &str, as_json: bool) 
         failures => return Err(failed(&guest, &format!("does not start {failures}"))),
     }
     Ok(if as_json { show(&guest, true) } else { format!("{} runs at {}", escape(&guest.name), guest.node) })
+}
+
+pub async fn roll_back(
+    client: &ControlClient,
+    vm: &str,
+    name: &str,
+    yes: bool,
+    as_json: bool,
+) -> Result<String, Failure> {
+    let request = |dry_run| RollBackGuestRequest { guest: vm.to_owned(), snapshot: name.to_owned(), dry_run };
+    if !yes {
+        let plan = client.roll_back_guest(request(true)).await.about("guest", vm)?;
+        require(&format!("Delete all data written since {}?", join(&plan.snapshots)))?;
+    }
+    let done = client.roll_back_guest(request(false)).await.about("guest", vm)?;
+    let left_out = String::from_iter(done.left_out.iter().map(|one| format!("\nunchanged: {}", escape(one))));
+    Ok(match as_json {
+        true => json(json!({ "vm": vm, "snapshots": done.snapshots, "left_out": done.left_out })),
+        false => format!("{} rolled back to {}{left_out}", escape(vm), join(&done.snapshots)),
+    })
 }
 
 pub async fn move_guests(

@@ -249,6 +249,17 @@ fn a_dead_host_loses_its_guest_after_the_delay_and_a_clean_stop_or_a_lost_quorum
         world.hosts[0].cut_until = u64::MAX;
     };
     assert_eq!(host_after(stop, 4 * DELAY_STEPS), 1);
+    // The restart came between the node's registration and its first lease.
+    let start = |world: &mut World| {
+        let phase =
+            |phase: HostPhase| Command::SetHostPhase(SetHostPhase { nodes: vec![1], phase: phase.into() });
+        world.state.apply(&phase(HostPhase::Stopped));
+        (world.hosts[0].cut_until, world.hosts[0].qemu) = (world.step + 2 * DELAY_STEPS + 8, None);
+        world.run(2 * DELAY_STEPS, false).expect("nothing runs");
+        world.state.apply(&phase(HostPhase::Up));
+        assert!(!world.state.has_stopped(NodeId(1)));
+    };
+    assert_eq!(host_after(start, 2 * DELAY_STEPS), 1);
     // The host returns a little after the quorum.
     let outage = |world: &mut World| {
         (world.no_quorum_until, world.hosts[0].cut_until) = (3 * DELAY_STEPS, 3 * DELAY_STEPS + 30)
