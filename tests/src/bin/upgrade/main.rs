@@ -206,6 +206,7 @@ impl Upgrade {
     fn restart(&mut self, index: usize, release: Release) -> Result<()> {
         let name = self.cluster.node(index).name.clone();
         self.wait_operations()?;
+        self.cluster.wait_healthy(RESYNC_DEADLINE)?;
         self.writers.iter().for_each(Writer::reset_stall);
         self.cluster.cli(&["node", "maintenance", &name, "on"])?.succeeded()?;
         self.cluster.wait_status("the node to lead nothing", SETTLE_DEADLINE, |status| {
