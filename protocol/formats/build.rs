@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 /// Their own `Debug` leaves out the secrets.
-const WITH_SECRETS: [&str; 7] =
-    ["AccessKey", "BackupPlan", "BeatKey", "GuestProtection", "NvmeHost", "PeerToken", "Webhook"];
+const WITH_SECRETS: [&str; 8] =
+    ["AccessKey", "BackupPlan", "BeatKey", "GuestProtection", "NvmeHost", "PeerToken", "TpmFiles", "Webhook"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=../proto/formats");

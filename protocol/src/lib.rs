@@ -13,7 +13,7 @@ pub mod status;
 
 pub use xsan_formats::{
     backoff, backup, checksum, cold, command, disk, error, feature, ids, latency, limits, map, mirrors,
-    mutation, nvme, objects, placement, policy, probe, retention, roster, selection, units, wire,
+    mutation, nvme, objects, placement, policy, probe, retention, roster, selection, tpm, units, wire,
 };
 
 /// All messages and services.

@@ -71,6 +71,12 @@ pub fn is_guest(thread: u32) -> bool {
     guest_in(&arguments).or_else(|| other_guest_in(&arguments)).is_some()
 }
 
+/// Whether a thread belongs to a swtpm whose arguments name this guest.
+pub fn is_tpm_of(thread: u32, uuid: &str) -> bool {
+    let line = command_line(thread);
+    program_in(&Vec::from_iter(line.split('\0'))) == "swtpm" && line.contains(uuid)
+}
+
 /// Empty if the process cannot be seen.
 fn command_line(thread: u32) -> String {
     String::from_utf8_lossy(&fs::read(format!("/proc/{thread}/cmdline")).unwrap_or_default()).into_owned()

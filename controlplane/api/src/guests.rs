@@ -221,8 +221,7 @@ pub async fn take_snapshots(
     }
     let paths = context.guests.paths();
     let left_out = guest.disks.iter().filter(|disk| !disk.is_read_only && !paths.is_whole(state.map(), disk));
-    let left_out =
-        left_out.map(|disk| disk.target.clone()).chain(guest.has_tpm.then(|| "tpm".to_owned())).collect();
+    let left_out = left_out.map(|disk| disk.target.clone()).collect();
     let frozen = match guest.state {
         State::Running => context
             .guests

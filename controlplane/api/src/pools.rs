@@ -125,7 +125,18 @@ pub async fn use_file(
     context: &Context,
     request: proto::UseFileRequest,
 ) -> Result<proto::UseFileReply, ApiError> {
-    let real = context.handle.for_real().await;
-    let run = context.guests.use_file(real, VolumeId(request.volume), request.pid, request.r#use()).await?;
+    let (real, id) = (context.handle.for_real().await, VolumeId(request.volume));
+    if let Some(uuid) =
+        context.guests.tpm_of(id, request.pid).filter(|_| request.r#use() == proto::FileUse::Write)
+    {
+        // The guest may just have arrived on another host.
+        let state = context.handle.state();
+        if state.guests().get(&uuid).is_some_and(|guest| state.runs_of(guest).len() > 1) {
+            context.catch_up().await?;
+        }
+        context.guests.admit_tpm(real, id, &uuid).await?;
+        return Ok(proto::UseFileReply::default());
+    }
+    let run = context.guests.use_file(real, id, request.pid, request.r#use()).await?;
     Ok(proto::UseFileReply { run })
 }

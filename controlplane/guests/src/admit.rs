@@ -47,6 +47,10 @@ impl Opener {
         Self { program: Program::of(pid), owner, writes: false }
     }
 
+    pub(super) fn writer(pid: u32) -> Self {
+        Self { writes: true, ..Self::new(pid, String::new()) }
+    }
+
     /// Whether it is neither a guest of this host nor xsan-pool.
     pub fn is_other_program(&self) -> bool {
         self.program == Program::Other
@@ -143,7 +147,7 @@ impl Guests {
             }
             return Ok(qemu.run);
         }
-        let opener = Opener { writes: true, ..Opener::new(pid, String::new()) };
+        let opener = Opener::writer(pid);
         let run = if let Program::Guest(qemu) = &opener.program { qemu.run } else { 0 };
         match wanted {
             FileUse::HoldToRead | FileUse::HoldShared | FileUse::HoldAlone | FileUse::Release => {}

@@ -6,6 +6,7 @@
 //! - `holds`: keeps the holds of this host in line with its guests
 //! - `others`: the holds of guests outside libvirt
 //! - `records`: reports the guests to the cluster; `orders` and `shutdown` carry out its orders
+//! - `tpm`: links the TPMs whose state is in a pool, and admits their writes
 //! - `pause`: stops protected guests that may restart elsewhere
 //! - `resume`, `resize`, `freeze`: the only changes that XSAN makes to other guests by itself
 //! - `pools`: starts xsan-pool and inactive pools
@@ -31,6 +32,7 @@ mod records;
 mod resize;
 mod resume;
 mod shutdown;
+pub mod tpm;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -108,6 +110,7 @@ impl Guests {
         if libvirt::is_installed() {
             tasks.spawn(self.clone().keep_records().boxed());
             tasks.spawn(self.clone().keep_host().boxed());
+            tasks.spawn(self.clone().keep_tpms().boxed());
             tasks.spawn(self.clone().watch_libvirt().boxed());
             tasks.spawn(self.clone().resume_paused().boxed());
             tasks.spawn(self.clone().follow_sizes().boxed());

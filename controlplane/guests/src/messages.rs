@@ -69,6 +69,11 @@ pub enum Request {
         guest: String,
         to: PathBuf,
     },
+    /// Moves the state of a guest's emulated TPM to a new file of a pool.
+    MoveTpm {
+        guest: String,
+        to: PathBuf,
+    },
     /// `bool`: whether the guest migrates away from this host.
     IsLeaving {
         guest: String,
@@ -155,7 +160,7 @@ pub struct Guest {
     pub is_persistent: bool,
     pub has_autostart: bool,
     pub memory_bytes: u64,
-    /// The UEFI variables count as a disk, with the name [`VARIABLES`].
+    /// The UEFI variables and an emulated TPM count as disks, with the names [`VARIABLES`] and [`TPM`].
     pub disks: Vec<Disk>,
     /// Those of its next start, while it runs.
     pub next_disks: Vec<Disk>,
@@ -164,12 +169,12 @@ pub struct Guest {
     pub definition_bytes: usize,
     pub needs: Vec<String>,
     pub local_devices: Vec<String>,
-    /// Whether it has an emulated TPM.
-    pub has_tpm: bool,
 }
 
 /// The name of the disk that stands for the UEFI variables.
 pub const VARIABLES: &str = xsan_protocol::proto::GuestRecord::VARIABLES;
+/// The name of the disk that stands for the state of an emulated TPM.
+pub const TPM: &str = xsan_protocol::proto::GuestRecord::TPM;
 
 pub fn digest(xml: &str) -> u64 {
     xsan_protocol::checksum::crc64(xml.as_bytes())

@@ -3,7 +3,6 @@
 //! Each guest has at most one task, so one that hangs delays no other. An order stays in its record until it has ended.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -19,7 +18,7 @@ use xsan_protocol::proto::{GuestRecord, GuestState, GuestTransport, HostPhase, V
 use super::libvirt::{self, LibvirtError};
 use super::messages::{Guest, Request, State};
 use super::records::STEADY_AFTER;
-use super::{Guests, Report, TICK};
+use super::{Guests, Report, TICK, tpm};
 
 /// Guests that start at once. Many would slow each other down, and those with a higher priority too.
 const STARTS_MAX: usize = 4;
@@ -36,7 +35,8 @@ static MIGRATIONS: Semaphore = Semaphore::const_new(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Work {
     Install,
-    MoveVariables,
+    /// The UEFI variables and the TPM move to a pool.
+    MoveToPool,
     Start,
     Migrate,
     /// This host is the target of a migration.
@@ -72,11 +72,11 @@ fn due(state: &ClusterState, node: NodeId, record: &GuestRecord, guest: Option<&
         }
         () if record.definition().is_some() && needs_install => Work::Install,
         () if record.is_protected()
-            && record.seen().has_local_variables
+            && !record.movable_things().is_empty()
             && record.seen().state() == GuestState::Off
             && is_off =>
         {
-            Work::MoveVariables
+            Work::MoveToPool
         }
         () if record.moving().is_some() && !is_off => Work::Migrate,
         () if is_wanted && is_free && guest.is_some() => Work::Start,
@@ -131,7 +131,7 @@ impl Guests {
                 let xml = record.definition().filter(|_| !record.is_defined).map(str::to_owned);
                 libvirt::call(Request::Install { guest, xml }).await.map(|()| Some(Step::Defined(done)))
             }
-            Work::MoveVariables => self.move_variables(&record).await.map(|()| None),
+            Work::MoveToPool => self.move_to_pool(&record).await.map(|()| None),
             Work::Start if attempt > ATTEMPTS_MAX => Err(refused("its QEMU ends again and again".to_owned())),
             Work::Start => self.start(&record).await.map(|()| None),
             Work::Migrate => self.migrate(&record).await.map(|()| None),
@@ -155,7 +155,7 @@ impl Guests {
             // For example, it has snapshots of libvirt. Its holds keep the old definition from doing harm.
             (Err(LibvirtError::Refused { .. }), Work::Undefine) => Some(Step::Undefined(done)),
             (Err(error), _) if attempt >= ATTEMPTS_MAX => Some(Step::StartFailed(error.to_string())),
-            (Err(error @ LibvirtError::Refused { .. }), Work::Install | Work::MoveVariables)
+            (Err(error @ LibvirtError::Refused { .. }), Work::Install | Work::MoveToPool)
                 if !record.is_active() =>
             {
                 Some(Step::StartFailed(error.to_string()))
@@ -186,16 +186,38 @@ impl Guests {
         names.map(|(pool, file)| (pool.to_owned(), file.to_owned())).collect()
     }
 
-    async fn move_variables(&self, record: &GuestRecord) -> Result<(), LibvirtError> {
-        let (root, (pool, _)) = self
-            .pool_root()
-            .zip(self.files_of(record).into_iter().next())
-            .ok_or_else(|| refused("it has no file of a pool".to_owned()))?;
-        let to = root.join(pool).join(format!("{}.nvram", record.uuid));
-        libvirt::call(Request::MoveVariables { guest: record.uuid.clone(), to }).await
+    /// The pool is that of the guest's first file, or else the first one that this host has.
+    async fn move_to_pool(&self, record: &GuestRecord) -> Result<(), LibvirtError> {
+        let (state, report, root) =
+            (self.handle.state(), self.report(), self.pool_root().unwrap_or_default());
+        let active = report.iter().flat_map(|report| &report.host.pools).filter(|pool| {
+            pool.is_active
+                && pool.directory == root.join(&pool.name)
+                && state.pool_parent(&pool.name).is_some()
+        });
+        let mut pools = self
+            .files_of(record)
+            .into_iter()
+            .map(|(pool, _)| pool)
+            .chain(active.map(|pool| pool.name.clone()));
+        let pool = pools.next().ok_or_else(|| {
+            refused("its host has no pool; run xsan-cli libvirt create-pool there".to_owned())
+        })?;
+        let (guest, file) =
+            (|| record.uuid.clone(), |ending| root.join(&pool).join(format!("{}{ending}", record.uuid)));
+        if record.seen().has_local_variables {
+            libvirt::call::<()>(Request::MoveVariables { guest: guest(), to: file(".nvram") }).await?;
+        }
+        if record.seen().has_local_tpm
+            && !tpm::volumes(&state, |_, _| false).contains_key(record.uuid.as_str())
+        {
+            libvirt::call::<()>(Request::MoveTpm { guest: guest(), to: file(xsan_protocol::tpm::ENDING) })
+                .await?;
+        }
+        self.link_tpms().await.map_err(|error| refused(error.to_string()))
     }
 
-    /// Opens the vhost-user sockets of a guest, and shows its files to libvirt.
+    /// Opens the vhost-user sockets of a guest, and shows its TPM and its files to libvirt.
     async fn prepare_disks(&self, record: &GuestRecord) -> Result<(), LibvirtError> {
         for image in record.seen().images.iter().filter(|image| image.bus == "vhost-user") {
             let request = Body::VhostSocketRequest(VhostSocketRequest { volume: image.volume, close: false });
@@ -203,6 +225,9 @@ impl Guests {
             if !matches!(answer, Ok(Body::VhostSocketReply(_))) {
                 return Err(refused(format!("the socket of its disk {} does not open", image.target)));
             }
+        }
+        if record.seen().images.iter().any(|image| image.target == GuestRecord::TPM) {
+            self.link_tpms().await.map_err(|error| refused(error.to_string()))?;
         }
         libvirt::call(Request::FindFiles { files: self.files_of(record) }).await
     }
@@ -249,21 +274,9 @@ impl Guests {
         if !migration.is_prepared {
             return Err(refused(format!("node {} does not answer", target.name)));
         }
-        let host = match target.address {
-            IpAddr::V4(address) => address.to_string(),
-            IpAddr::V6(address) => format!("[{address}]"),
-        };
-        let uri = match migration.transport() {
-            GuestTransport::Ssh => format!("qemu+ssh://{host}/system?no_tty=1"),
-            GuestTransport::Tls => format!("qemu+tls://{host}/system"),
-            GuestTransport::Tcp => format!("qemu+tcp://{host}/system"),
-        };
-        libvirt::call_patiently::<()>(Request::Migrate {
-            guest: guest.clone(),
-            uri,
-            memory_uri: format!("tcp://{host}"),
-        })
-        .await?;
+        let address = target.address.to_string();
+        let (uri, memory_uri) = (migration.transport().uri(&address), GuestTransport::memory_uri(&address));
+        libvirt::call_patiently::<()>(Request::Migrate { guest: guest.clone(), uri, memory_uri }).await?;
         let _ = timeout(LEADER_WAIT, states.wait_for(|state| order(state).is_none())).await;
         Ok(())
     }

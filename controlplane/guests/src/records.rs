@@ -17,7 +17,7 @@ use xsan_protocol::proto::{
     GuestCommand, GuestImage, GuestProtection, GuestRecord, GuestSeen, GuestState, SetGuestHost,
 };
 
-use super::messages::{Disk, Guest, Request, Source, State, VARIABLES, digest};
+use super::messages::{Disk, Guest, Request, Source, State, TPM, VARIABLES, digest};
 use super::orders::Orders;
 use super::{Guests, Report, TICK, libvirt};
 
@@ -165,15 +165,16 @@ impl Guests {
         let disks = BTreeSet::from_iter(
             guest.disks.iter().chain(&guest.next_disks).filter(is_local).map(|disk| disk.target.as_str()),
         );
-        let local =
-            disks.iter().filter(|target| **target != VARIABLES).map(|target| format!("its disk {target}"));
+        let local = disks
+            .iter()
+            .filter(|target| ![VARIABLES, TPM].contains(*target))
+            .map(|target| format!("its disk {target}"));
         let is_arriving = record.is_some_and(|record| record.is_protected() && !record.is_defined);
         let is_unseen = state
             .holds()
             .at(node)
             .any(|(_, hold)| hold.uuid == guest.uuid && hold.pid == 0 && !hold.is_saved);
         let lasting = [
-            (guest.has_tpm, "the state of its TPM"),
             (!guest.is_persistent && !is_arriving, GuestRecord::TRANSIENT),
             (guest.definition_bytes > GUEST_DEFINITION_BYTES_MAX, "its definition of more than 64 KiB"),
             (is_unseen, "its QEMU, which the node cannot see"),
@@ -200,6 +201,7 @@ impl Guests {
                 .map(|(_, what)| what.to_owned())
                 .collect(),
             has_local_variables: disks.contains(VARIABLES),
+            has_local_tpm: disks.contains(TPM),
         }
     }
 }

@@ -12,9 +12,9 @@ use virt::error::{Error, ErrorNumber};
 use virt::storage_pool::StoragePool;
 use virt::storage_vol::StorageVol;
 use virt::sys;
-use xsan_control_guests::messages::{Disk, Guest, RAW, Source, State, VARIABLES, digest};
+use xsan_control_guests::messages::{Disk, Guest, RAW, Source, State, TPM, VARIABLES, digest};
 
-use crate::{Failure, needs, pools, runs};
+use crate::{Failure, needs, pools, runs, tpm};
 
 /// Errors of further disks are seen when the guest has been continued.
 const DISKS_MAX: usize = 64;
@@ -40,8 +40,9 @@ pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result
     let (present, next) = (guest.get_xml_desc(0)?, Document::parse(&definition)?);
     let live = Document::parse(&present)?;
     let mut disks = images(connection, &live);
-    let is_unknown =
-        |disk: &&mut Disk| disk.format != RAW && disk.target != VARIABLES && disk.backing.is_empty();
+    let is_unknown = |disk: &&mut Disk| {
+        disk.format != RAW && ![VARIABLES, TPM].contains(&disk.target.as_str()) && disk.backing.is_empty()
+    };
     for disk in disks.iter_mut().filter(is_unknown).filter(|_| with_backing && state == State::ShutOff) {
         disk.backing = backing_files(connection, &disk.source)?;
     }
@@ -66,7 +67,6 @@ pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result
         definition_bytes: definition.len(),
         needs: needs::of(&next),
         local_devices: Vec::from_iter(local_devices),
-        has_tpm: needs::has_tpm(&next),
     })
 }
 
@@ -131,11 +131,11 @@ pub fn disks(connection: &Connect, xml: &str) -> Result<Vec<Disk>, Failure> {
     Ok(disk_elements(&document).filter_map(|found| disk(connection, found)).collect())
 }
 
-/// The disks and the UEFI variables.
+/// The disks, the UEFI variables and the TPM.
 fn images(connection: &Connect, document: &Document<'_>) -> Vec<Disk> {
-    let variables = variables(connection, document).map(|source| Disk {
-        target: VARIABLES.to_owned(),
-        format: "pflash".to_owned(),
+    let image = |target: &str, format: &str, source| Disk {
+        target: target.to_owned(),
+        format: format.to_owned(),
         is_read_only: false,
         is_shareable: false,
         is_empty: false,
@@ -144,8 +144,10 @@ fn images(connection: &Connect, document: &Document<'_>) -> Vec<Disk> {
         source,
         backing: Vec::new(),
         mirror: None,
-    });
-    disk_elements(document).filter_map(|found| disk(connection, found)).chain(variables).collect()
+    };
+    let variables = variables(connection, document).map(|source| image(VARIABLES, "pflash", source));
+    let tpm = tpm::source(document).map(|source| image(TPM, "swtpm", source));
+    disk_elements(document).filter_map(|found| disk(connection, found)).chain(variables).chain(tpm).collect()
 }
 
 /// Where a guest has its UEFI variables, if it has any.

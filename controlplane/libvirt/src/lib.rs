@@ -21,6 +21,7 @@ mod freeze;
 mod needs;
 mod pools;
 mod runs;
+mod tpm;
 mod watch;
 
 /// Used by xsan-control to reach this host's libvirtd. LIBVIRT_DEFAULT_URI chooses another one.
@@ -91,6 +92,7 @@ fn run(request: Request) -> Result<(), Failure> {
         Request::MoveVariables { guest, to } => {
             runs::move_variables(connection, &guest, &to).and_then(answer)
         }
+        Request::MoveTpm { guest, to } => tpm::move_state(connection, &guest, &to).and_then(answer),
         Request::IsLeaving { guest } => answer(describe::is_leaving(&existing(connection, &guest)?)?),
         Request::FailedDisks { guest } => answer(describe::failed_disks(&existing(connection, &guest)?)?),
         Request::Resume { guest } => {

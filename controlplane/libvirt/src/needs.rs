@@ -10,6 +10,7 @@ use virt::secret::Secret;
 use virt::storage_pool::StoragePool;
 
 use crate::describe::child;
+use crate::tpm;
 
 fn devices<'a, 'input>(document: &'a Document<'input>) -> impl Iterator<Item = Node<'a, 'input>> {
     child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children())
@@ -43,6 +44,10 @@ pub fn of(document: &Document<'_>) -> Vec<String> {
         };
         needs.extend(network.or_else(device));
     }
+    let tpms = Vec::from_iter(devices(document).filter_map(tpm::emulator));
+    needs.extend(tpms.first().map(|_| "program swtpm".to_owned()));
+    let keys = tpms.iter().filter_map(|backend| child(*backend, "encryption")?.attribute("secret"));
+    needs.extend(keys.map(|uuid| format!("secret {uuid}")));
     let secrets =
         devices(document).flat_map(|one| one.descendants()).filter(|one| one.has_tag_name("secret"));
     needs.extend(secrets.filter_map(|secret| secret.attribute("uuid")).map(|uuid| format!("secret {uuid}")));
@@ -52,7 +57,9 @@ pub fn of(document: &Document<'_>) -> Vec<String> {
 /// Names the devices that exist on one host only.
 pub fn local_devices(document: &Document<'_>) -> Vec<String> {
     let name = |device: Node<'_, '_>| match (device.tag_name().name(), device.attribute("type")) {
-        ("hostdev", _) | ("interface", Some("hostdev" | "vdpa")) | ("tpm", _) if !is_emulated_tpm(device) => {
+        ("hostdev", _) | ("interface", Some("hostdev" | "vdpa")) | ("tpm", _)
+            if tpm::emulator(device).is_none() =>
+        {
             Some("a device of its host".to_owned())
         }
         ("filesystem", _) => {
@@ -61,15 +68,6 @@ pub fn local_devices(document: &Document<'_>) -> Vec<String> {
         _ => None,
     };
     devices(document).filter_map(name).collect()
-}
-
-fn is_emulated_tpm(device: Node<'_, '_>) -> bool {
-    device.has_tag_name("tpm")
-        && child(device, "backend").and_then(|one| one.attribute("type")) == Some("emulator")
-}
-
-pub fn has_tpm(document: &Document<'_>) -> bool {
-    devices(document).any(is_emulated_tpm)
 }
 
 /// Whether this host meets a need. One of a later release counts as met.
@@ -89,6 +87,8 @@ pub fn is_met(connection: &Connect, need: &str) -> bool {
             })
         }
         ("file", _) => Path::new(value).exists(),
+        ("program", _) => std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+            .any(|one| one.join(value).exists()),
         ("network", _) => {
             connection.list_networks().is_ok_and(|active| active.iter().any(|name| name == value))
         }
@@ -114,7 +114,7 @@ mod tests {
             <interface type='network'><source network='lan' bridge='virbr1'/></interface>\
             <interface type='bridge'><source bridge='br0'/></interface>\
             <disk><source><encryption><secret uuid='1'/></encryption></source></disk>\
-            <tpm><backend type='emulator'/></tpm><hostdev/><filesystem><target dir='home'/></filesystem>\
+            <tpm><backend type='emulator'><encryption secret='2'/></backend></tpm><hostdev/><filesystem><target dir='home'/></filesystem>\
             </devices></domain>";
         let document = Document::parse(xml).unwrap();
         let needs = [
@@ -123,11 +123,12 @@ mod tests {
             "file /code",
             "network lan",
             "interface br0",
+            "program swtpm",
+            "secret 2",
             "secret 1",
         ];
         assert_eq!(of(&document), needs);
         assert_eq!(local_devices(&document), ["a device of its host", "the shared directory home"]);
-        assert!(has_tpm(&document));
         let connection = Connect::open(Some("test:///default")).unwrap();
         let needs =
             ["network default", "network lan", "interface lo", "interface br0", "file /code", "secret 1"];

@@ -38,7 +38,7 @@ pub fn undefine(connection: &Connect, guest: &str) -> Result<(), Failure> {
         return Err(Failure::Other("the guest runs on this host".to_owned()));
     }
     let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM;
-    // A protected guest has no TPM, and libvirt before 8.9 knows no flag to keep one.
+    // libvirt deletes only the link to a protected guest's TPM.
     Ok(guest.undefine_flags(flags)?)
 }
 

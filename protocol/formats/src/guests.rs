@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use crate::ids::VolumeId;
-use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestState};
+use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestState, GuestTransport};
 
 /// A guest is started on at most this many hosts, until an operator starts it again.
 const HOSTS_TRIED_MAX: usize = 3;
@@ -13,6 +13,8 @@ impl GuestRecord {
     pub const TRANSIENT: &str = "its transient definition";
     /// The name of the image with the UEFI variables.
     pub const VARIABLES: &str = "nvram";
+    /// The name of the image with the state of an emulated TPM.
+    pub const TPM: &str = "tpm";
 
     pub fn seen(&self) -> &GuestSeen {
         static NOTHING: LazyLock<GuestSeen> = LazyLock::new(GuestSeen::default);
@@ -42,11 +44,17 @@ impl GuestRecord {
         Some(self.protection.as_ref()?.definition.as_str()).filter(|xml| !xml.is_empty())
     }
 
+    /// The local things that its host can move to a pool, while it is shut off.
+    pub fn movable_things(&self) -> Vec<String> {
+        let seen = self.seen();
+        let all =
+            [(seen.has_local_variables, "its UEFI variables"), (seen.has_local_tpm, "the state of its TPM")];
+        all.into_iter().filter(|(is_local, _)| *is_local).map(|(_, thing)| thing.to_owned()).collect()
+    }
+
     /// The things that another host would lack after the death of this one.
     pub fn local_things(&self) -> Vec<String> {
-        let seen = self.seen();
-        let variables = seen.has_local_variables.then(|| "its UEFI variables".to_owned());
-        seen.local.iter().chain(&seen.lasting_local).cloned().chain(variables).collect()
+        [&self.seen().local[..], &self.seen().lasting_local, &self.movable_things()].concat()
     }
 
     /// Whether the cluster has everything to start it on another host.
@@ -75,6 +83,26 @@ impl GuestRecord {
     /// The migration that is ordered or in progress.
     pub fn moving(&self) -> Option<&GuestMigration> {
         self.migration.as_ref().filter(|migration| migration.error.is_empty())
+    }
+}
+
+fn host(address: &str) -> String {
+    if address.contains(':') { format!("[{address}]") } else { address.to_owned() }
+}
+
+impl GuestTransport {
+    /// The libvirtd of the host with this IP address.
+    pub fn uri(self, address: &str) -> String {
+        match self {
+            Self::Ssh => format!("qemu+ssh://{}/system?no_tty=1", host(address)),
+            Self::Tls => format!("qemu+tls://{}/system", host(address)),
+            Self::Tcp => format!("qemu+tcp://{}/system", host(address)),
+        }
+    }
+
+    /// Where a guest's memory goes, with each transport.
+    pub fn memory_uri(address: &str) -> String {
+        format!("tcp://{}", host(address))
     }
 }
 

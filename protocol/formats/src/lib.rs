@@ -38,6 +38,7 @@ pub mod searched;
 mod secrets;
 pub mod selection;
 mod task;
+pub mod tpm;
 mod unit_version;
 pub mod units;
 pub mod wire;

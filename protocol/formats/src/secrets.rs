@@ -20,5 +20,6 @@ without_secret! {
     GuestProtection { priority, apart_from }
     NvmeHost { id, name, nqn, networks, controllers, active, volumes }
     PeerToken {}
+    TpmFiles {}
     Webhook { name }
 }

@@ -9,6 +9,7 @@
 //! - `calls`: calls to the control process, which wait for the node
 //! - `names`: volumes as files, with their attributes
 //! - `file`: the content of one open file
+//! - `tpm`: a file with the state of a TPM, as a directory
 //! - `locks`, `server`: locks of byte ranges, which hold on all hosts
 //! - `holds`: the holds of guests outside libvirt
 //! - `handles`, `scan`: all open files, and those that a program will open next
@@ -44,6 +45,7 @@ mod names;
 mod records;
 mod scan;
 mod server;
+mod tpm;
 mod worker;
 
 /// In the data directory of the node. The main process locks it, and writes its process id there.

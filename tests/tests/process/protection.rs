@@ -255,6 +255,50 @@ fn a_clean_stop_a_dead_libvirtd_and_a_lost_quorum_restart_nothing() {
         .unwrap();
 }
 
+#[test]
+fn a_guest_runs_once_after_a_rolling_restart_and_a_second_death_during_its_restart() {
+    let mut lab = Lab::start().unwrap();
+    lab.run(1, "xsan-cli policy set default --replica-count 3").unwrap();
+    lab.define("web", IDLE, &["nbd", "vhost-user"]).unwrap();
+    let pid = "cat /run/libvirt/qemu/web.pid";
+    let first = lab
+        .run(1, &format!("virsh start web > /dev/null; xsan-cli vm protect web > /dev/null; {pid}"))
+        .unwrap();
+    for number in 1..=3 {
+        let maintenance = format!("xsan-cli node maintenance host-{number}");
+        let restart = format!("{STOP_NODE}; {START_NODE}; kill -USR2 $(cat /var/lib/xsan/pool.lock)");
+        lab.run(number, &format!("{maintenance} on; {restart}; {maintenance} off; xsan-cli health --wait"))
+            .unwrap();
+    }
+    assert_eq!((lab.run(1, pid).unwrap(), &lab.info(2, "web").unwrap()["node"]), (first, &"host-1".into()));
+    assert_ne!(lab.qemu_state(1, "web").unwrap(), "T");
+
+    // The next host dies with the order to start it. That ends the quorum, until the first host is back.
+    let hook = "/etc/libvirt/hooks/qemu";
+    let script = r#"printf '#!/bin/sh\nwhile [ $2 = prepare -a -e /run/hang ]; do touch /run/hangs; sleep 0.1; done\n'"#;
+    for number in [2, 3] {
+        let install =
+            format!("mkdir -p /etc/libvirt/hooks; {script} > {hook}; chmod +x {hook}; touch /run/hang");
+        lab.run(number, &format!("{install}; kill -HUP $(cat /run/libvirtd.pid)")).unwrap();
+    }
+    lab.switch_off(1).unwrap();
+    let second = until("a host to begin the start", DEADLINE, || {
+        let hanging = [2, 3].into_iter().find(|number| lab.run(*number, "test -e /run/hangs").is_ok());
+        Ok(hanging.map_or_else(|| Look::NotYet(lab.logs()), Look::Done))
+    })
+    .unwrap();
+    lab.switch_off(second).unwrap();
+    lab.run(5 - second, "rm /run/hang").unwrap();
+    lab.switch_on(1).unwrap();
+    let third = lab.wait_elsewhere(1, "web", second).unwrap();
+    lab.switch_on(second).unwrap();
+    lab.run(second, "xsan-cli health --wait").unwrap();
+    for number in (1..=3).filter(|number| *number != third) {
+        lab.wait_for(number, "echo \"<$(virsh list --all --name)>\"", "<>").unwrap();
+    }
+    assert_eq!(lab.run(third, "virsh domstate web").unwrap(), "running");
+}
+
 /// The old memory resumed after another host had written to the disk, and the synced files were gone.
 #[test]
 fn a_managed_save_keeps_its_disks_or_is_refused() {
@@ -292,7 +336,7 @@ fn a_managed_save_keeps_its_disks_or_is_refused() {
 }
 
 #[test]
-fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
+fn local_things_are_named_and_uefi_variables_and_the_tpm_move_to_the_pool() {
     let lab = Lab::start().unwrap();
     lab.run(1, "truncate -s 1M /var/lib/install.iso").unwrap();
     lab.define("iso", &format!("{IDLE} --disk /var/lib/install.iso,device=cdrom"), &[]).unwrap();
@@ -301,6 +345,8 @@ fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
     lab.refuses(2, "xsan-cli node evacuate host-1", "only its host has its disk sda");
     lab.run(1, "virsh change-media iso sda --eject --force --live --config; xsan-cli vm protect iso")
         .unwrap();
+    lab.refuses(1, "XSAN_TRANSPORT=tls xsan-cli doctor", "at qemu+tls://192.168.1.1");
+    lab.run(1, "XSAN_TRANSPORT=tcp xsan-cli doctor | grep 'its guests can move to host-'").unwrap();
     lab.refuses(2, "xsan-cli vm move iso --to host-2 --transport tls", "stays at host-1");
     lab.run(2, "xsan-cli node evacuate host-1 --transport tcp | grep 'iso  *host-1  *host-.  *moved'")
         .unwrap();
@@ -311,30 +357,64 @@ fn local_things_are_named_and_uefi_variables_move_to_the_pool() {
     .unwrap();
     lab.run(1, "virsh destroy iso").unwrap();
 
-    lab.define("efi", "/usr/bin/virt-install --memory 128 --vcpus 1 --boot uefi --tpm none", &[]).unwrap();
+    lab.define("efi", "/usr/bin/virt-install --memory 128 --vcpus 1 --boot uefi --tpm emulator", &[])
+        .unwrap();
     lab.refuses(1, "xsan-cli vm protect efi", "start it once");
-    lab.run(1, "virsh start --paused efi").unwrap();
+    let uuid = lab.run(1, "virsh start --paused efi > /dev/null; virsh domuuid efi").unwrap();
+    let tpm = format!("/var/lib/libvirt/swtpm/{uuid}/tpm2");
+    let state = |number| lab.run(number, &format!("sha256sum < {tpm}/tpm2-00.permall")).unwrap();
     // `vm snapshot` left the variables out without a word.
-    lab.run(1, "xsan-cli vm snapshot efi a | grep 'lack data of nvram'").unwrap();
+    lab.run(1, "xsan-cli vm snapshot efi a | grep 'lack data of nvram, tpm'").unwrap();
     lab.refuses(1, "xsan-cli vm protect efi", "shut it down");
-    lab.run(1, "virsh destroy efi; xsan-cli vm protect efi").unwrap();
+    lab.run(1, "virsh destroy efi").unwrap();
+    let first = state(1);
+    lab.run(1, "xsan-cli vm protect efi").unwrap();
     lab.run(1, "cmp /var/lib/libvirt/qemu/nvram/efi_VARS.fd /run/xsan/pools/pool/*.nvram").unwrap();
-    lab.run(1, "xsan-cli vm snapshot efi b | grep '.nvram@b'; xsan-cli vm start efi --on host-3").unwrap();
+    lab.wait_for(2, &format!("ls {tpm}/"), "tpm2-00.permall").unwrap();
+    assert_eq!(state(2), first);
+    lab.run(1, "xsan-cli vm snapshot efi b | grep -z '.nvram@b.*.tpm@b'; xsan-cli vm start efi --on host-3")
+        .unwrap();
     lab.refuses(2, "xsan-cli vm rollback --yes efi b", "running guest efi at host-3");
+    lab.run(3, "xsan-cli vm move efi --to host-2 --transport tcp").unwrap();
+    lab.refuses(1, &format!("xsan-cli volume delete --yes pool/{uuid}.tpm"), "guest efi at host-2");
     lab.run(
-        3,
+        2,
         "virsh destroy efi; cd /run/xsan/pools/pool; for file in efi *.nvram; do echo new 1<> $file; done",
     )
     .unwrap();
-    lab.refuses(3, "xsan-cli vm rollback --yes efi a", ".nvram@a does not exist");
+
+    // Only a swtpm on the guest's host changes its TPM, even while nothing holds it.
+    let change = format!("swtpm_setup --tpm2 --tpm-state {tpm} --pcr-banks sha384 --reconfigure");
+    lab.wait_for(2, &change, "Successfully").unwrap();
+    let changed = state(1);
+    lab.refuses(3, &change.replace("sha384", "sha256"), "error");
+    assert!(changed != first && changed == state(3));
+
+    lab.refuses(2, "xsan-cli vm rollback --yes efi a", ".nvram@a does not exist");
     let firsts = || {
-        lab.run(3, "cd /run/xsan/pools/pool; for file in efi *.nvram; do head -c 3 $file | tr '\\0' 0; done")
+        lab.run(2, "cd /run/xsan/pools/pool; for file in efi *.nvram; do head -c 3 $file | tr '\\0' 0; done")
             .unwrap()
     };
     assert_eq!(firsts(), "newnew");
-    lab.wait_for(3, "xsan-cli vm rollback --yes efi b", "rolled back to pool/efi@b, pool/").unwrap();
-    assert_eq!(firsts(), "000000");
-    lab.run(3, "virsh dumpxml efi | grep /run/xsan/pools/pool/.*.nvram").unwrap();
-    lab.run(3, "cd /run/xsan/pools; for name in pool/efi@a pool/efi@b $(echo pool/*.nvram)@b; do xsan-cli snapshot delete --yes $name; done").unwrap();
-    lab.run(3, "virsh undefine efi --nvram --storage vda").unwrap();
+    lab.wait_for(2, "xsan-cli vm rollback --yes efi b", "rolled back to pool/efi@b, pool/").unwrap();
+    assert_eq!((firsts().as_str(), state(2)), ("000000", first));
+    lab.run(2, "virsh dumpxml efi | grep /run/xsan/pools/pool/.*.nvram").unwrap();
+
+    // Without its state, the guest must not get a new TPM.
+    let file = format!("/run/xsan/pools/pool/{uuid}.tpm");
+    lab.run(2, &format!("fallocate --punch-hole --length 1M {file}")).unwrap();
+    lab.refuses(2, "virsh start efi", "Input/output error");
+    lab.run(
+        2,
+        &format!(
+            "for name in efi {uuid}.nvram {uuid}.tpm; do xsan-cli snapshot delete --yes pool/$name@b; done"
+        ),
+    )
+    .unwrap();
+    lab.run(2, &format!("xsan-cli snapshot delete --yes pool/efi@a; xsan-cli vm unprotect efi; rm {file}"))
+        .unwrap();
+    lab.wait_for(1, "echo \"<$(ls /var/lib/libvirt/swtpm)>\"", "<>").unwrap();
+    lab.refuses(2, "virsh start efi", "Could not create directory");
+    lab.refuses(2, "xsan-cli vm protect efi", "restore that file");
+    lab.run(2, "virsh undefine efi --nvram --storage vda").unwrap();
 }

@@ -10,6 +10,7 @@
 
 mod doctor;
 mod links;
+mod migration;
 mod plan;
 mod service;
 pub mod tune;
@@ -92,6 +93,7 @@ pub async fn run_doctor(options: HostOptions, as_json: bool) -> Result<Shown, Fa
             Ok(mut found) if plan.is_running => {
                 found.findings.extend(doctor::shards(&plan.config).await);
                 found.findings.push(links::finding(&plan.config).await);
+                found.findings.extend(migration::findings(&plan.config).await);
                 Ok(found)
             }
             found => found,

@@ -32,7 +32,7 @@ pub enum VmCommand {
     #[command(after_help = "Examples:\n  xsan-cli vm protect web-7\n  \
         xsan-cli vm protect web-7 --priority high --apart-from web-8\n\n\
         All its disks must be volumes. The cluster keeps its definition, and replaces its autostart.\n\
-        It pauses while its node has no lease. To move UEFI variables to a pool, it must be shut off once.")]
+        It pauses while its node has no lease. To move UEFI variables and a TPM to a pool, it must be shut off once.")]
     Protect {
         /// Name or UUID of the virtual machine
         vm: String,

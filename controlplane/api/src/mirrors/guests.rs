@@ -49,11 +49,10 @@ pub async fn expand(
         uses.retain(|one| one.volume.snapshot_of.is_none());
         let is_whole =
             |target: &str, below: usize| uses.iter().filter(|one| one.disk.target == target).count() > below;
-        let others = guest.disks.iter().filter(|disk| {
-            !disk.is_read_only
-                && disk.target != xsan_control_guests::messages::VARIABLES
-                && !is_whole(&disk.target, disk.backing.len())
-        });
+        let others = guest
+            .disks
+            .iter()
+            .filter(|disk| !disk.is_read_only && !is_whole(&disk.target, disk.backing.len()));
         left_out.extend(others.map(|disk| format!("disk {} of guest {}", disk.target, guest.name)));
         if uses.is_empty() {
             let message = "it has no disk that is a volume".to_owned();

@@ -162,15 +162,18 @@ impl ClusterState {
     fn protect(&self, guest: &mut GuestRecord, wanted: &GuestProtection) -> Result {
         let seen = guest.seen();
         let local = [&seen.local[..], &seen.lasting_local].concat();
-        let has_pool = guest.volumes().any(|id| self.map.volumes[&id].name.contains('/'));
+        let movable = guest.movable_things().join(" and ");
         if !local.is_empty() {
             return refuse(guest, format!("no other host could start it, because of {}", local.join(", ")));
-        } else if seen.has_local_variables && !has_pool {
-            return refuse(guest, "its UEFI variables are local; set its <nvram> to a file of a pool");
-        } else if seen.has_local_variables && seen.state() != GuestState::Off {
+        } else if !movable.is_empty() && self.pool_parents().next().is_none() {
             return refuse(
                 guest,
-                "its UEFI variables are local; shut it down, so that this command can move them",
+                format!("{movable} must move to a pool; make one with xsan-cli libvirt create-pool"),
+            );
+        } else if !movable.is_empty() && seen.state() != GuestState::Off {
+            return refuse(
+                guest,
+                format!("{movable} must move to a pool; shut it down, and repeat this command"),
             );
         } else if wanted.apart_from.contains(&guest.uuid) {
             return refuse(guest, "it cannot be kept apart from itself");

@@ -237,6 +237,11 @@ impl File {
         Ok(())
     }
 
+    /// Waits until the caller may write.
+    pub async fn ask_to_write(&self) -> Result<(), Errno> {
+        self.carry_out(true, |_| async { Ok(()) }).await
+    }
+
     /// Carries out a request that changes nothing.
     async fn repeat<T, F: Future<Output = Result<T, DiskError>>>(
         &self,

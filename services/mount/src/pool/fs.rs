@@ -4,7 +4,7 @@
 //!
 //! - The kernel caches no content: other hosts may write to the same volume.
 //! - Locks of byte ranges hold between the programs of all hosts (`locks`).
-//! - Directories, links and special files are refused, because a volume can be none of them.
+//! - Directories, links and special files are refused, because a volume can be none of them. Only `tpm` shows one as a directory.
 
 use std::ffi::OsStr;
 use std::time::SystemTime;
@@ -22,8 +22,8 @@ use xsan_protocol::proto::LockAction;
 use super::calls;
 use super::handles::Handles;
 use super::locks::LockRequest;
-use super::mount;
-use super::names::{self, Names, VALID};
+use super::names::{self, Names};
+use super::{mount, tpm};
 use crate::signals::{self, Signals};
 
 /// Unit of the sizes in `statfs`.
@@ -60,24 +60,25 @@ impl LibvirtPools {
 
 impl Filesystem for LibvirtPools {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (names, name) = (self.names.clone(), text(name));
+        let (names, tpms, name) = (self.names.clone(), self.handles.tpms(), text(name));
         self.spawn(request, async move {
             let found = match name {
-                Ok(name) => names.look_up(parent.0, &name).await,
+                Ok(name) if let Some(found) = tpms.look_up(parent.0, &name).await => found,
+                Ok(name) => names.look_up(parent.0, &name).await.map(|entry| entry.attributes),
                 Err(_) => Err(libc::ENOENT),
             };
             match found {
-                Ok(entry) => reply.entry(&VALID, &entry.attributes, Generation(0)),
+                Ok(found) => reply.entry(&tpm::validity(found.ino.0), &found, Generation(0)),
                 Err(number) => reply.error(error(number)),
             }
         });
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let names = self.names.clone();
+        let tpms = self.handles.tpms();
         self.spawn(request, async move {
-            match names.present(ino.0).await {
-                Ok(attributes) => reply.attr(&VALID, &attributes),
+            match tpms.present(ino.0).await {
+                Ok(attributes) => reply.attr(&tpm::validity(ino.0), &attributes),
                 Err(number) => reply.error(error(number)),
             }
         });
@@ -119,9 +120,12 @@ impl Filesystem for LibvirtPools {
             Some(handle) => self.handles.get(handle),
             None => self.handles.once(ino.0),
         };
-        let names = self.names.clone();
+        let (names, tpms) = (self.names.clone(), self.handles.tpms());
         self.spawn(request, async move {
             let change = async {
+                if tpm::is_inside(ino.0) {
+                    return tpms.set(ino.0, size, uid, gid).await;
+                }
                 if let Some(size) = size {
                     file?.truncate(size).await?;
                 }
@@ -131,7 +135,7 @@ impl Filesystem for LibvirtPools {
                 names.present(ino.0).await
             };
             match change.await {
-                Ok(attributes) => reply.attr(&VALID, &attributes),
+                Ok(attributes) => reply.attr(&tpm::validity(ino.0), &attributes),
                 Err(number) => reply.error(error(number)),
             }
         });
@@ -153,6 +157,11 @@ impl Filesystem for LibvirtPools {
         let handle = FileHandle(mount::number_of(request));
         self.spawn(request, async move {
             let create = async {
+                if tpm::is_inside(parent.0) {
+                    let ino = handles.tpms().create(parent.0, name?).await?;
+                    let attributes = handles.tpms().present(ino).await?;
+                    return handles.add(handle, tpm::file_of(ino), flags).await.map(|()| attributes);
+                }
                 // The previous worker ended just before its answer.
                 if let Some(file) = handles.find(handle) {
                     return names.present(file.ino()).await;
@@ -163,16 +172,27 @@ impl Filesystem for LibvirtPools {
                 handles.add(handle, ino, flags).await.map(|()| attributes)
             };
             match create.await {
-                Ok(attributes) => reply.created(&VALID, &attributes, Generation(0), handle, OPENED),
+                Ok(attributes) => reply.created(
+                    &tpm::validity(attributes.ino.0),
+                    &attributes,
+                    Generation(0),
+                    handle,
+                    OPENED,
+                ),
                 Err(number) => reply.error(error(number)),
             }
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (names, name) = (self.names.clone(), text(name));
+        let (names, tpms, name) = (self.names.clone(), self.handles.tpms(), text(name));
         self.spawn(request, async move {
-            let removed = async { names.remove(parent.0, &name?).await };
+            let removed = async {
+                match tpm::is_inside(parent.0) {
+                    true => tpms.remove(parent.0, &name?).await,
+                    false => names.remove(parent.0, &name?).await,
+                }
+            };
             match removed.await {
                 Ok(()) => reply.ok(),
                 Err(number) => reply.error(error(number)),
@@ -192,9 +212,16 @@ impl Filesystem for LibvirtPools {
         reply: ReplyEmpty,
     ) {
         let (names, name, new_name) = (self.names.clone(), text(name), text(new_name));
+        let tpms = self.handles.tpms();
         self.spawn(request, async move {
-            // A file with the new name is never replaced: it may be the only copy of a guest's disk.
-            let renamed = async { names.rename((parent.0, &name?), (new_parent.0, &new_name?)).await };
+            let renamed = async {
+                let (from, to) = ((parent.0, &*name?), (new_parent.0, &*new_name?));
+                match tpm::is_inside(parent.0) || tpm::is_inside(new_parent.0) {
+                    true => tpms.rename(from, to).await,
+                    // A file with the new name is never replaced: it may be the only copy of a guest's disk.
+                    false => names.rename(from, to).await,
+                }
+            };
             match renamed.await {
                 Ok(()) => reply.ok(),
                 Err(number) => reply.error(error(number)),
@@ -205,7 +232,7 @@ impl Filesystem for LibvirtPools {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let (handles, handle) = (self.handles.clone(), FileHandle(mount::number_of(request)));
         self.spawn(request, async move {
-            match handles.open_existing(handle, ino.0, flags.0).await {
+            match handles.open_existing(handle, tpm::file_of(ino.0), flags.0).await {
                 Ok(()) => reply.opened(handle, OPENED),
                 Err(number) => reply.error(error(number)),
             }
@@ -277,7 +304,7 @@ impl Filesystem for LibvirtPools {
     fn setlk(
         &self,
         request: &Request,
-        _: INodeNo,
+        ino: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         start: u64,
@@ -290,6 +317,8 @@ impl Filesystem for LibvirtPools {
         let (file, waiting) = (self.handles.get(handle), waits.then(|| Signals::new(request.pid())));
         let action = match kind {
             libc::F_RDLCK => LockAction::Shared,
+            // Both hosts of a migration run a swtpm. The guest's hold decides which one writes.
+            libc::F_WRLCK if tpm::is_inside(ino.0) => LockAction::Shared,
             libc::F_WRLCK => LockAction::Exclusive,
             _ => LockAction::Unlock,
         };
@@ -307,7 +336,7 @@ impl Filesystem for LibvirtPools {
     fn fallocate(
         &self,
         request: &Request,
-        _: INodeNo,
+        ino: INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u64,
@@ -321,6 +350,7 @@ impl Filesystem for LibvirtPools {
             let change = async {
                 let file = file?;
                 match kind {
+                    _ if tpm::is_inside(ino.0) => Err(libc::EOPNOTSUPP),
                     // Volumes are thin: a write never fails for lack of this allocation alone.
                     0 if keeps_size => Ok(()),
                     0 => file.allocate(offset + length).await,
@@ -350,7 +380,11 @@ impl Filesystem for LibvirtPools {
     ) {
         let (names, handles) = (self.names.clone(), self.handles.clone());
         self.spawn(request, async move {
-            let entries = match names.entries(ino.0).await {
+            let entries = match tpm::is_inside(ino.0) {
+                true => handles.tpms().entries(ino.0).await,
+                false => names.entries(ino.0).await,
+            };
+            let entries = match entries {
                 Ok(entries) => entries,
                 Err(number) => return reply.error(error(number)),
             };
@@ -376,7 +410,7 @@ impl Filesystem for LibvirtPools {
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let names = self.names.clone();
         self.spawn(request, async move {
-            match names.space(ino.0).await {
+            match names.space(tpm::file_of(ino.0)).await {
                 Ok((limit, used)) => {
                     let free = limit.saturating_sub(used) / STAT_BLOCK;
                     let block = STAT_BLOCK as u32;

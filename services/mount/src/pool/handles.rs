@@ -20,6 +20,7 @@ use super::names::{Entry, Names};
 use super::records::{Records, RecordsError, Table};
 use super::scan::Scans;
 use super::server::Server;
+use super::tpm::Directories;
 use crate::signals;
 
 /// How long a volume that was opened early waits for its program. A delete on any host waits longer for it.
@@ -154,6 +155,10 @@ impl Handles {
         // The connection closes with the last file of its volume.
         self.remove(handle);
         Err(if errno == libc::EINTR { errno } else { libc::ENXIO })
+    }
+
+    pub fn tpms(&self) -> Directories {
+        Directories { names: self.names.clone(), handles: self.clone() }
     }
 
     /// The names of the open files.

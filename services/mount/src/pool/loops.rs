@@ -21,6 +21,7 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::calls::Errno;
 use super::channel::{self, Channel, Header, MESSAGE_BYTES_MAX, Request, Seek, Transfer};
 use super::handles::Handles;
+use super::tpm;
 use crate::signals;
 
 /// A batch is full with this many bytes. A request counts with at least `REQUEST_BYTES_MIN`, so 64 small ones fill it.
@@ -57,7 +58,9 @@ impl Loops {
                 bytes += request.as_ref().map_or(0, |(_, request)| request.bytes()).max(REQUEST_BYTES_MIN);
                 match request {
                     None => self.pass_on(&message)?,
-                    Some((header, Request::Seek(seek))) if let Some(known) = self.known_data(seek) => {
+                    Some((header, Request::Seek(seek)))
+                        if let Some(known) = self.known_data(header, seek) =>
+                    {
                         self.answer_seek(header, known);
                         awake_until = Some(Instant::now() + SPIN);
                     }
@@ -111,11 +114,16 @@ impl Loops {
     async fn carry_out(&self, header: Header, request: Request) {
         let answer = |result: Result<&[u8], Errno>| self.channel.answer(header.unique, result);
         match request {
+            Request::Read(read) if tpm::is_inside(header.ino) => {
+                let tpms = self.handles.tpms();
+                let data = Box::pin(tpms.read(header.ino, read.offset, read.length)).await;
+                answer(data.as_deref().map_err(|errno| *errno));
+            }
             Request::Read(read) => answer(self.read(header, read).await.as_deref().map_err(|errno| *errno)),
             Request::Write(write, data) => {
                 // `fuse_write_out`.
                 let written = [write.length, 0];
-                answer(self.write(write, &data).await.map(|()| written.as_bytes()));
+                answer(self.write(header, write, &data).await.map(|()| written.as_bytes()));
             }
             // These are boxed, because a future is as large as its largest step.
             Request::Sync(handle) => answer(Box::pin(self.sync(handle)).await.map(|()| &[][..])),
@@ -135,7 +143,10 @@ impl Loops {
         self.handles.get(FileHandle(read.handle))?.read(read.offset, read.length).await
     }
 
-    async fn write(&self, write: Transfer, data: &[u8]) -> Result<(), Errno> {
+    async fn write(&self, header: Header, write: Transfer, data: &[u8]) -> Result<(), Errno> {
+        if tpm::is_inside(header.ino) {
+            return Box::pin(async { self.handles.tpms().write(header.ino, write.offset, data).await }).await;
+        }
         let file = self.handles.get(FileHandle(write.handle))?;
         file.write(write.offset, data).await?;
         if write.flags & (libc::O_DSYNC | libc::O_SYNC) != 0 { Box::pin(file.flush()).await } else { Ok(()) }
@@ -156,7 +167,10 @@ impl Loops {
     }
 
     /// The answer to a seek, if that needs no request to the node.
-    fn known_data(&self, seek: Seek) -> Option<Result<u64, Errno>> {
+    fn known_data(&self, header: Header, seek: Seek) -> Option<Result<u64, Errno>> {
+        if tpm::is_inside(header.ino) {
+            return Some(Err(libc::EINVAL));
+        }
         let offset = u64::try_from(seek.offset).ok().filter(|_| seek.whence == libc::SEEK_DATA)?;
         self.handles.get(FileHandle(seek.handle)).ok()?.known_data(offset)
     }

@@ -49,6 +49,8 @@ struct Known {
     names: Table<String>,
     /// Owners that the cluster does not have.
     owners: Table<Owner>,
+    /// The user and group of swtpm, by the file of its TPM. They differ between hosts, and libvirt sets them at each start.
+    tpm_owners: Table<(u32, u32)>,
     /// Excludes changes of owners while one of `owners` moves to the cluster.
     publishing: RwLock<()>,
     /// The name of this host's node.
@@ -70,6 +72,10 @@ pub const fn volume_of(ino: u64) -> u32 {
     (ino % FILE) as u32
 }
 
+pub const fn file_of(volume: u32) -> u64 {
+    FILE + volume as u64
+}
+
 /// Returns the size in whole sectors.
 pub fn whole_sectors(size_bytes: u64) -> u64 {
     size_bytes.next_multiple_of(u64::from(SECTOR_SIZE))
@@ -78,7 +84,8 @@ pub fn whole_sectors(size_bytes: u64) -> u64 {
 impl Names {
     pub fn load(client: ControlClient, node: String, records: &Records) -> Result<Self, RecordsError> {
         let (names, owners) = (records.table("names")?, records.table("owners")?);
-        let known = Known { names, owners, publishing: RwLock::default(), node };
+        let tpm_owners = records.table("tpm-owners")?;
+        let known = Known { names, owners, tpm_owners, publishing: RwLock::default(), node };
         Ok(Self { client, known: Arc::new(known), group: kvm_group().unwrap_or(0) })
     }
 
@@ -113,6 +120,7 @@ impl Names {
         for (ino, name) in gone {
             if self.known.names.remove_if(ino, |known| *known == name) {
                 self.known.owners.remove(ino);
+                self.known.tpm_owners.remove(ino);
             }
         }
     }

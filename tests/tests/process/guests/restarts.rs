@@ -73,6 +73,64 @@ fn a_guest_has_its_synced_data_after_the_death_and_the_cut_of_its_host() {
     assert_written(&mut guest, DISKS, "new");
 }
 
+/// Sends a command to the guest's TPM, with the owner's empty password. Returns the text of the answer.
+///
+/// Source: TPM 2.0 Library, part 3.
+fn tpm(console: &mut Console, code: u16, handles: &[u32], parameters: &[u8]) -> String {
+    const PASSWORD: [u8; 13] = [0, 0, 0, 9, 0x40, 0, 0, 9, 0, 0, 0, 0, 0];
+    let handles = Vec::from_iter(handles.iter().flat_map(|handle| handle.to_be_bytes()));
+    let body = [&u32::from(code).to_be_bytes()[..], &handles, &PASSWORD, parameters].concat();
+    let command = [&[0x80, 2][..], &(body.len() as u32 + 6).to_be_bytes(), &body].concat();
+    let escaped = String::from_iter(command.iter().map(|byte| format!("\\{byte:03o}")));
+    let send = "(cat /tmp/command >&4; dd bs=4096 count=1 of=/tmp/answer <&4) 4<> /dev/tpm0 2> /dev/null";
+    let result =
+        console.run(&format!("printf '{escaped}' > /tmp/command; {send}; od -An -tx1 -j6 -N4 /tmp/answer"));
+    assert_eq!(result.unwrap().trim(), "00 00 00 00", "command {code:x}");
+    console.run("tr -cd a-z < /tmp/answer").unwrap()
+}
+
+#[test]
+fn a_guest_has_its_last_uefi_variable_and_tpm_secret_after_a_move_and_the_death_of_its_host() {
+    const OWNER: u32 = 0x4000_0001;
+    const INDEX: u32 = 0x0150_0000;
+    const VARIABLE: &str = "/mnt/Kept-c7a5fdbd-edaf-9455-926a-d65c16db1809";
+    const MOUNT: &str = "modprobe efivarfs && mount -t efivarfs none /mnt";
+    let write_secret = |guest: &mut Console, secret: &[u8; 8]| {
+        tpm(guest, 0x137, &[OWNER, INDEX], &[&[0, 8][..], secret, &[0, 0]].concat());
+    };
+    let secret = |guest: &mut Console| tpm(guest, 0x14e, &[OWNER, INDEX], &[0, 8, 0, 0]);
+
+    let mut lab = Lab::start().unwrap();
+    let uefi = "--boot uefi,firmware.feature0.name=secure-boot,firmware.feature0.enabled=no --tpm emulator";
+    lab.define("web", &format!("{BOOTING} {uefi}"), &[]).unwrap();
+    lab.run(1, "xsan-cli cluster set guest-restart-delay 30s; virsh start web").unwrap();
+    let mut guest = console(&lab, 1);
+    // Eight bytes that the owner reads and writes.
+    let place = [&[0, 0, 0, 14][..], &INDEX.to_be_bytes(), &[0, 0xb, 0, 2, 0, 2, 0, 0, 0, 8]].concat();
+    tpm(&mut guest, 0x12a, &[OWNER], &place);
+    write_secret(&mut guest, b"unshared");
+    lab.run(1, "virsh destroy web; xsan-cli vm protect web; xsan-cli vm start web --on host-2").unwrap();
+    let mut guest = console(&lab, 2);
+    assert_eq!(secret(&mut guest), "unshared");
+
+    write_secret(&mut guest, b"premoved");
+    lab.run(1, "xsan-cli vm move web --to host-3 --transport tcp; xsan-cli health --wait").unwrap();
+    let mut guest = console(&lab, 3);
+    assert_eq!(secret(&mut guest), "premoved");
+    // The four bytes are the variable's attributes.
+    guest.run(&format!(r"{MOUNT} && printf '\7\0\0\0variable' > {VARIABLE}")).unwrap();
+    write(&mut guest, "vda", "killed");
+    write_secret(&mut guest, b"lastword");
+    lab.switch_off(3).unwrap();
+    let killed = Instant::now();
+    let next = lab.wait_elsewhere(1, "web", 3).unwrap();
+    println!("the guest ran again {:.1?} after the death of its host", killed.elapsed());
+    let mut guest = console(&lab, next);
+    assert_written(&mut guest, "vda", "killed");
+    assert_eq!(secret(&mut guest), "lastword");
+    assert_eq!(guest.run(&format!("{MOUNT} && tail -c 8 {VARIABLE}")).unwrap(), "variable");
+}
+
 #[test]
 fn all_hosts_are_evacuated_and_restarted_under_a_writing_guest() {
     let (mut lab, mut guest) = start(&["nbd", "vhost-user"]);

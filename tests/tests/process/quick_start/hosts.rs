@@ -34,6 +34,8 @@ if [ ! -e "$1" ]; then
     rm -rf "$1"/etc/libvirt/* "$1/etc/xsan"
     # virt-install reads its list of USB devices there.
     if [ -d /var/lib/usbutils ]; then cp -a /var/lib/usbutils "$1/lib"; fi
+    # swtpm_setup signs the certificates of a TPM there.
+    install -d -o "$(stat -c %u /var/lib/swtpm-localca)" "$1/lib/swtpm-localca"
     # libvirt changes the owner of a kernel, so it gets a copy.
     cp "$XSAN_GUEST/vmlinuz" "$XSAN_GUEST/initrd" "$1/lib"
     truncate -s 512M "$1/lib/disk"

@@ -21,6 +21,7 @@ use crate::failure::{About, Failure, Shown};
 use crate::text::{Text, count, facts, join, some_of, table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub const TRANSPORT_VARIABLE: &str = "XSAN_TRANSPORT";
 
 /// How the libvirtd of one host reaches that of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -33,10 +34,20 @@ pub enum Transport {
     Tcp,
 }
 
+impl From<Transport> for GuestTransport {
+    fn from(transport: Transport) -> Self {
+        match transport {
+            Transport::Ssh => Self::Ssh,
+            Transport::Tls => Self::Tls,
+            Transport::Tcp => Self::Tcp,
+        }
+    }
+}
+
 #[derive(Clone, Debug, clap::Args)]
 pub struct MoveOptions {
     /// How libvirtd reaches the other host
-    #[arg(long, value_enum, ignore_case = true, default_value = "ssh", env = "XSAN_TRANSPORT")]
+    #[arg(long, value_enum, ignore_case = true, default_value = "ssh", env = TRANSPORT_VARIABLE)]
     transport: Transport,
     /// Change nothing. Only show where each virtual machine would go
     #[arg(long)]
@@ -149,11 +160,7 @@ pub async fn move_guests(
     MoveOptions { transport, dry_run }: MoveOptions,
     as_json: bool,
 ) -> Result<Shown, Failure> {
-    let transport = match transport {
-        Transport::Ssh => GuestTransport::Ssh,
-        Transport::Tls => GuestTransport::Tls,
-        Transport::Tcp => GuestTransport::Tcp,
-    };
+    let transport = GuestTransport::from(transport);
     let is_single = matches!(guests, Guests::Guest(_));
     let request = MoveGuestsRequest { guests: Some(guests), to, transport: transport.into(), force, dry_run };
     let mut moves = client.move_guests(request).await?;

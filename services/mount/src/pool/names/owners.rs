@@ -64,6 +64,14 @@ impl Names {
         self.set_owner(ino, owner).await
     }
 
+    pub fn tpm_owner(&self, ino: u64) -> (u32, u32) {
+        self.known.tpm_owners.get(ino).unwrap_or_default()
+    }
+
+    pub fn set_tpm_owner(&self, ino: u64, owner: (u32, u32)) {
+        self.known.tpm_owners.insert(ino, owner);
+    }
+
     /// Gives a new file to its creator.
     pub async fn set_first_owner(&self, ino: u64, mode: u32, uid: u32, gid: u32) -> Result<(), Errno> {
         self.set_owner(ino, Owner { uid, gid, mode: permissions(mode) }).await
