@@ -133,6 +133,7 @@ checks! {
     DataDown           "DATA_DOWN"           Warning "the control process of a node runs, but its data process does not serve I/O" "find the reason in the log of the node";
     NoQuorumMargin     "NO_QUORUM_MARGIN"    Warning "the control plane stops if one more voter or failure domain fails" "start any voter that is down; the loss of one node is tolerated only with three nodes or more, and the third needs no disks";
     GroupsDegraded     "GROUPS_DEGRADED"     Warning "groups have fewer live replicas or fragments than configured" "start the nodes that are down, or wait until the resync is complete";
+    RoomMissing        "ROOM_MISSING"        Warning "groups of a policy with two rooms have no live replica in one of them, so they do not survive the loss of the other room" "start the nodes of that room, or repair its link, and wait for the resync; if it is lost for good, join new nodes with its failure domain, or give the policy --per-domain 1";
     GroupsAtRisk       "GROUPS_AT_RISK"      Warning "the I/O of some groups stops if one more node or store fails" "do not stop any other node until the resync is complete";
     SpaceMissing       "SPACE_MISSING"       Warning "some replicas or fragments are not created because no store has room for them" "add devices or nodes, or delete or trim data; they are created as soon as there is room";
     StoreNearfull      "STORE_NEARFULL"      Warning "a store is more than 85 % full" "delete or trim data, or add devices or nodes";

@@ -146,6 +146,8 @@ mod repositories;
 mod restarts;
 #[path = "process/resync.rs"]
 mod resync;
+#[path = "process/rooms.rs"]
+mod rooms;
 #[path = "process/s3.rs"]
 mod s3;
 #[path = "process/scrub.rs"]

@@ -16,6 +16,9 @@ pub struct PolicyView {
     pub durability: &'static str,
     pub media: &'static str,
     pub failure_domain: &'static str,
+    /// The replicas in one failure domain: 1, or 2 with `rooms`.
+    pub per_domain: u32,
+    pub rooms: Vec<String>,
     pub locality: &'static str,
     pub compression: &'static str,
     pub encrypted: bool,
@@ -51,6 +54,8 @@ impl PolicyView {
             durability: durability(policy.durability),
             media: media(policy.media),
             failure_domain: failure_domain(policy.spread),
+            per_domain: if policy.rooms.is_empty() { 1 } else { 2 },
+            rooms: policy.rooms,
             locality: locality(policy.locality),
             compression: compression(policy.compression),
             encrypted: policy.encrypted,

@@ -30,6 +30,7 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         name: name.to_owned(),
         replica_count: number(&mut root, "replica_count", replicas.clone())?.map(|count| count as u32),
         min_replicas: number(&mut root, "min_replicas", replicas)?.map(|count| count as u32),
+        per_domain: number(&mut root, "per_domain", 1..=2)?.map(|count| count as u32),
         durability: root.choice(
             "durability",
             &[
@@ -64,7 +65,7 @@ pub(super) fn policy_file(value: Value, name: &str, reading: &Reading) -> Result
         cold_after_ms: number(&mut root, "cold_after_ms", COLD_AFTER_MS)?,
     };
     // The output of `policy info` has these too.
-    for told in ["built_in", "volumes", "stores"] {
+    for told in ["rooms", "built_in", "volumes", "stores"] {
         root.take(told);
     }
     root.end()?;

@@ -125,6 +125,9 @@ fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::
     if change.locality == Some(Locality::Auto.to_message()) {
         check_level(state, FeatureLevel::AUTO_HOMES, "policies can have the locality auto")?;
     }
+    if change.per_domain.is_some_and(|count| count != 1) {
+        check_level(state, FeatureLevel::ROOMS, "policies can keep two replicas in a failure domain")?;
+    }
     if (change.compression(), change.encrypted(), change.priority()) != Default::default() {
         check_level(
             state,
@@ -148,6 +151,7 @@ fn at_level(state: &ClusterState, change: proto::PolicyChange) -> Result<proto::
         erasure: None,
         cold_media: None,
         cold_after_ms: None,
+        per_domain: None,
         ..change
     })
 }

@@ -66,6 +66,23 @@ pub fn racks(failure_domains: &[&str], replica_count: u8) -> ClusterState {
     state
 }
 
+/// The change that makes the policy `metro`, with two replicas in each of two rooms.
+pub fn metro() -> PolicyChange {
+    PolicyChange { name: "metro".into(), replica_count: Some(4), per_domain: Some(2), ..Default::default() }
+}
+
+/// A cluster with one node in each of these failure domains. Its volume `vm` has the policy `metro`.
+pub fn rooms(failure_domains: &[&str]) -> ClusterState {
+    let mut state = ClusterState::default();
+    (1..)
+        .zip(failure_domains)
+        .for_each(|(node, failure_domain)| add_node_in(&mut state, node, failure_domain));
+    state.apply(&Command::CreatePolicy(metro()));
+    let new = NewVolume { policy: "metro".into(), group_count: 16, ..new_volume("vm", 0) };
+    state.apply(&Command::CreateVolume(new.into()));
+    state
+}
+
 /// A cluster like `state`, whose volume has three replicas and the policy `bulk` with this code.
 pub fn coded(node_count: u32, data: u32, parity: u32) -> ClusterState {
     let mut state = ClusterState::default();

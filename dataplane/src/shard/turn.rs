@@ -466,8 +466,7 @@ impl Shard {
                 Destination::Primary { node: to, group, .. } => {
                     to == node && map.route(group).is_some_and(|(_, owner, _)| owner == shard)
                 }
-                Destination::Pool { node: to, .. } => to == node,
-                Destination::Local { .. } => false,
+                Destination::Pool { node: to, .. } | Destination::Local { node: to, .. } => to == node,
             });
             // A replica whose shard is not in the map may be on any shard of the node.
             let holds = |group| {

@@ -215,9 +215,9 @@ impl VolumeClient {
         let now_ns = self.transport.now_ns();
         self.pending.fail_where(Code::Timeout, |destination| {
             let is_slow =
-                matches!(destination, Destination::Local { since_ns } if now_ns >= since_ns + LOCAL_WAIT_MAX_NS);
+                matches!(destination, Destination::Local { since_ns, .. } if now_ns >= since_ns + LOCAL_WAIT_MAX_NS);
             if is_slow && self.local_from_ns.replace(now_ns + LOCAL_PAUSE_NS) <= now_ns {
-                tracing::warn!("a device of this node answers reads slowly; reads go to the primaries for a while");
+                tracing::warn!("a replica on this node or in its room answers reads slowly; reads go to the primaries for a while");
             }
             is_slow
         });
@@ -330,20 +330,20 @@ impl VolumeClient {
         Some((node, call))
     }
 
-    /// Tries a read on this node's own replica. `None`: the primary has to serve it.
+    /// Tries a read on this node's own replica, or on one in its room. `None`: the primary has to serve it.
     async fn read_locally(
         &self,
         context: &Context,
         group: GroupId,
         read: &GroupOperation,
         since_ns: u64,
-    ) -> Option<Answer> {
-        let node = self.transport.node();
-        let (shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), node, group)?.local?;
-        let (number, call) = self.pending.start(Destination::Local { since_ns });
+    ) -> Option<(NodeId, Answer)> {
+        let own = self.transport.node();
+        let (node, shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), own, group)?.local?;
+        let (number, call) = self.pending.start(Destination::Local { node, since_ns });
         let target = Target { group, epoch, node, shard, urgency: context.urgency };
         self.transport.send(number, target, context.durability, read.clone());
-        call.await.ok()
+        Some((node, call.await.ok()?))
     }
 
     /// Carries out one operation of one group, with retries.
@@ -371,10 +371,11 @@ impl VolumeClient {
             let route = self.locate(context, &mut operation)?;
             let (sent_ns, sent_in) = (self.transport.now_ns(), self.dirty.version());
             let (node, outcome) = if std::mem::take(&mut is_local) && sent_ns >= self.local_from_ns.get() {
-                let Some(answer) = self.read_locally(context, route.group, &operation, sent_ns).await else {
+                let Some((node, answer)) = self.read_locally(context, route.group, &operation, sent_ns).await
+                else {
                     continue;
                 };
-                (self.transport.node(), Ok(answer))
+                (node, Ok(answer))
             } else {
                 let started =
                     self.start(route.group, (context.durability, context.urgency), operation.clone());

@@ -30,8 +30,8 @@ pub enum Destination {
     Primary { node: NodeId, incarnation: Incarnation, group: GroupId },
     /// All groups of a pool that a shard of this node leads, for a flush. `group` is one of those that it needs.
     Pool { node: NodeId, incarnation: Incarnation, group: GroupId },
-    /// This node's own replica, for a read that began at this time.
-    Local { since_ns: u64 },
+    /// The replica of this node, or of another one in its room, for a read that began at this time.
+    Local { node: NodeId, since_ns: u64 },
 }
 
 enum Slot<D, A> {
@@ -277,7 +277,7 @@ mod tests {
     fn a_lost_connection_fails_only_its_own_requests() {
         let pending = PendingRequests::default();
         let (_, mut lost) = pending.start(DESTINATION);
-        let (_, mut kept) = pending.start(Destination::Local { since_ns: 0 });
+        let (_, mut kept) = pending.start(Destination::Local { node: NodeId(1), since_ns: 0 });
         pending.fail_where(Code::GroupInactive, |destination| *destination == DESTINATION);
         assert!(matches!(poll(&mut lost), Poll::Ready(Err(Code::GroupInactive))));
         assert!(poll(&mut kept).is_pending());

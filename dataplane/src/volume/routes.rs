@@ -14,8 +14,8 @@ use crate::group_map::GroupMap;
 pub struct GroupRoutes {
     /// The result of [`ClusterMap::route`], with the present incarnation of the node.
     pub primary: Option<(NodeId, ShardIndex, Epoch, Incarnation)>,
-    /// The result of [`ClusterMap::local_route`].
-    pub local: Option<(ShardIndex, Epoch)>,
+    /// The result of [`ClusterMap::local_route`], or else of [`ClusterMap::room_route`].
+    pub local: Option<(NodeId, ShardIndex, Epoch)>,
     members: Vec<(NodeId, ShardIndex)>,
 }
 
@@ -27,7 +27,8 @@ impl GroupRoutes {
         let primary = map.route(id).and_then(|(node, shard, epoch)| {
             Some((node, shard, epoch, map.nodes.get(&node)?.data.as_ref()?.incarnation))
         });
-        Some(Self { primary, local: map.local_route(id, own), members })
+        let local = map.local_route(id, own).map(|(shard, epoch)| (own, shard, epoch));
+        Some(Self { primary, local: local.or_else(|| map.room_route(id, own)), members })
     }
 
     /// The shard of `node` that holds its replica.

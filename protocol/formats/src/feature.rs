@@ -112,6 +112,8 @@ impl FeatureLevel {
     pub const HOME_SETS: Self = Self::WHOLE_COPIES;
     /// Policies have the locality `auto`, and the writers of a crowded home slow down.
     pub const AUTO_HOMES: Self = Self::WHOLE_COPIES;
+    /// Policies can keep two replicas in each of two rooms.
+    pub const ROOMS: Self = Self::WHOLE_COPIES;
     /// A clone can leave its family.
     pub const LEAVING_CLONES: Self = Self::WHOLE_COPIES;
     /// The layers of all deleted snapshots merge together. Each layer has a record of its own in the state.

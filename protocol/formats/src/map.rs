@@ -30,6 +30,7 @@ use crate::ids::{
     PoolId, ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
 use crate::limits::{GROUPS_PER_POOL, SERIAL_BYTES_MAX};
+use crate::placement::hash;
 use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 use crate::units::BLOCK_SIZE;
@@ -130,6 +131,9 @@ pub struct Pool {
     pub code: Option<ErasureCode>,
     /// The devices that should hold the fragments. `Any`: those of `media`, so the pool has no tiers.
     pub cold_media: Media,
+    /// Two failure domains that each hold `PER_ROOM` replicas of every group, on different nodes. No other domain holds any.
+    /// Empty: `spread` applies.
+    pub rooms: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -468,6 +472,11 @@ impl Pool {
         !store.failed && !store.leaving && (store.encrypted || !self.encrypted)
     }
 
+    /// Whether the nodes of a failure domain may hold replicas of the pool.
+    pub fn may_use_domain(&self, domain: &str) -> bool {
+        self.rooms.is_empty() || self.rooms.iter().any(|room| room == domain)
+    }
+
     /// The `min_replicas` that the policies of the pool's volumes ask for.
     pub fn wanted_min_replicas(&self) -> u8 {
         self.usual_min_replicas.unwrap_or(self.min_replicas)
@@ -583,5 +592,22 @@ impl ClusterMap {
         let member = group.member(node).filter(|member| !member.learner)?;
         let shard = self.nodes.get(&node)?.shard_of(member.store)?;
         (self.feature_level >= FeatureLevel::LOCAL_READS).then_some((shard, group.epoch))
+    }
+
+    /// The room of a pool in which a node stands, if it stands in one.
+    pub fn room_of(&self, pool: &Pool, node: NodeId) -> Option<&str> {
+        let domain = &self.nodes.get(&node)?.failure_domain;
+        pool.rooms.contains(domain).then_some(domain)
+    }
+
+    /// Returns a member in the room of `node` that may serve its reads, if the primary is in the other room.
+    pub fn room_route(&self, group: GroupId, node: NodeId) -> Option<(NodeId, ShardIndex, Epoch)> {
+        let (pool, group) = (self.pools.get(&group.pool())?, self.groups.get(&group)?);
+        let room = self.room_of(pool, node)?;
+        let is_near = |other| self.room_of(pool, other) == Some(room);
+        group.primary.filter(|primary| !is_near(*primary))?;
+        let near = group.acting().filter(|member| is_near(member.node));
+        let member = near.min_by_key(|member| hash(&[group.id.0.into(), member.node.0.into()]))?;
+        Some((member.node, self.nodes.get(&member.node)?.shard_of(member.store)?, group.epoch))
     }
 }

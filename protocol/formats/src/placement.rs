@@ -4,7 +4,7 @@
 //! The functions are pure and use only integers, so every node computes the same result from the same log.
 //!
 //! Invariants
-//! - The replicas of a group are on different nodes, and in different failure domains.
+//! - The replicas of a group are on different nodes, and in different failure domains. Exception: `rooms`.
 //! - No node holds more than its share of the replicas plus `LOAD_SLACK_PERCENT`.
 //!   Exception: capacities and failure domains leave no other choice.
 //! - A node that joins or leaves moves little more than its own share.
@@ -15,6 +15,7 @@
 //! Source for the stores of a node: Schindelhauer and Schomaker, weighted rendezvous hashing, 2005.
 
 mod even;
+mod rooms;
 mod sets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use crate::map::Pool;
 use crate::policy::Spread;
 
 pub use even::{deal, largest_share_ppm, place_evenly};
+pub use rooms::PER_ROOM;
 pub use sets::{HeldGroups, place_in_sets};
 
 /// Marks a node without a configured failure domain.
@@ -83,16 +85,18 @@ fn is_named(domain: &str) -> bool {
     !domain.is_empty() && domain != DEFAULT_FAILURE_DOMAIN
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     #[error("{replicas} replicas need as many nodes with a store, but only {nodes} exist")]
     TooFewNodes { nodes: usize, replicas: u8 },
     #[error("{replicas} replicas need as many failure domains, but only {domains} exist")]
     TooFewDomains { domains: usize, replicas: u8 },
+    #[error("room {room} needs {PER_ROOM} nodes with a store, but has only {nodes}")]
+    RoomTooSmall { room: String, nodes: usize },
 }
 
 impl PlacementError {
-    pub const fn code(self) -> Code {
+    pub const fn code(&self) -> Code {
         Code::TooFewNodes
     }
 }
@@ -113,6 +117,9 @@ pub fn place(
     candidates: &[Candidate],
     level: FeatureLevel,
 ) -> Result<Vec<Placement>, PlacementError> {
+    if !pool.rooms.is_empty() {
+        return rooms::place(pool, candidates, |half, room| place(half, room, level));
+    }
     let nodes = usable(pool, candidates, level);
     check_enough(&nodes, pool.replica_count)?;
     Ok(place_on(pool, &nodes, usize::from(pool.replica_count)))
@@ -132,6 +139,7 @@ fn check_enough(nodes: &[Usable<'_>], replicas: u8) -> Result<(), PlacementError
 /// The candidates that do not fail together with `home`.
 fn apart_from(pool: &Pool, home: &Candidate, candidates: &[Candidate]) -> Vec<Candidate> {
     let is_apart = |other: &&Candidate| match pool.spread {
+        _ if !pool.rooms.is_empty() => other.node != home.node && pool.may_use_domain(&other.failure_domain),
         Spread::Domains => {
             Domain::of(other.node, &other.failure_domain) != Domain::of(home.node, &home.failure_domain)
         }
@@ -170,6 +178,7 @@ struct Usable<'a> {
 
 fn usable<'a>(pool: &Pool, candidates: &'a [Candidate], level: FeatureLevel) -> Vec<Usable<'a>> {
     let none_configured = pool.spread == Spread::Nodes
+        || !pool.rooms.is_empty()
         || !candidates.iter().any(|candidate| is_named(&candidate.failure_domain));
     let mut numbers = BTreeMap::new();
     let mut nodes: Vec<_> = candidates.iter().filter(|c| !c.stores.is_empty()).collect();

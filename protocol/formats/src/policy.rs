@@ -213,6 +213,8 @@ pub struct Policy {
     pub cold_media: Media,
     /// 0: [`COLD_AFTER_MS_DEFAULT`].
     pub cold_after_ms: u64,
+    /// See [`Pool::rooms`](crate::map::Pool::rooms).
+    pub rooms: Vec<String>,
 }
 
 impl Policy {
@@ -247,6 +249,7 @@ impl Policy {
             },
             cold_media: Media::from_message(policy.cold_media)?,
             cold_after_ms: policy.cold_after_ms,
+            rooms: policy.rooms,
         })
     }
 }
@@ -269,6 +272,7 @@ impl From<&Policy> for proto::Policy {
             erasure: policy.erasure.map(ErasureCode::to_message),
             cold_media: policy.cold_media.to_message(),
             cold_after_ms: policy.cold_after_ms,
+            rooms: policy.rooms.clone(),
         }
     }
 }

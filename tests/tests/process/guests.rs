@@ -25,6 +25,8 @@ mod mirrors;
 mod nvme;
 #[path = "guests/restarts.rs"]
 mod restarts;
+#[path = "guests/rooms.rs"]
+mod rooms;
 #[path = "guests/server.rs"]
 mod server;
 

@@ -31,13 +31,20 @@ pub struct Lab {
 
 impl Lab {
     pub fn start() -> Result<Self> {
+        Self::start_with(&["--devices /dev/sdb"; 3])
+    }
+
+    /// One host for each of these options of `init` and `join`.
+    pub fn start_with(options: &[&str]) -> Result<Self> {
         let directory = Cluster::prepare(NodeOptions::default())?;
         let network = Network::start(directory.directory())?;
-        let hosts = Result::<_>::from_iter((1..=3).map(|number| Ok((number, network.switch_on(number)?))))?;
+        let numbers = 1..=options.len() as u8;
+        let hosts = Result::<_>::from_iter(numbers.map(|number| Ok((number, network.switch_on(number)?))))?;
         let lab = Self { hosts, network, _directory: directory };
-        let printed = lab.run(1, "xsan-cli init --devices /dev/sdb")?;
-        for (number, token) in (2..).zip(printed.split(' ').filter(|word| word.starts_with("xsan1-"))) {
-            lab.run(number, &format!("xsan-cli join {token} --devices /dev/sdb"))?;
+        lab.run(1, &format!("xsan-cli init {}", options[0]))?;
+        for (number, options) in (2..).zip(&options[1..]) {
+            let token = lab.run(1, "xsan-cli token create | grep -o 'xsan1-[^ ]*'")?;
+            lab.run(number, &format!("xsan-cli join {token} {options}"))?;
         }
         lab.run(1, "xsan-cli volume create --name parent --size 10GB")?;
         lab.on_all("systemctl enable libvirtd.service --now; xsan-cli libvirt create-pool --pool-name pool --volume-name parent")?;

@@ -120,6 +120,9 @@ pub struct PolicyOptions {
     /// Places that keep the copies apart
     #[arg(long, value_enum, ignore_case = true)]
     pub failure_domain: Option<FailureDomain>,
+    /// Copies in each failure domain. 2 is for two rooms, and needs --replica-count 4 [default: 1]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=2))]
+    pub per_domain: Option<u8>,
     /// Nodes that order the writes of a volume
     #[arg(long, value_enum, ignore_case = true)]
     pub locality: Option<Locality>,
@@ -330,6 +333,7 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
     change.cold_media = options.cold_media.map(ColdMedia::number).or(change.cold_media);
     change.cold_after_ms = options.cold_after.or(change.cold_after_ms);
     change.spread = options.failure_domain.map(|domain| domain.number()).or(change.spread);
+    change.per_domain = options.per_domain.map(u32::from).or(change.per_domain);
     change.locality = options.locality.map(|locality| locality.number()).or(change.locality);
     change.compression = options.compression.map(Compression::number).or(change.compression);
     change.encrypted = options.encrypted.or(change.encrypted);
@@ -426,13 +430,17 @@ fn status_facts(status: &PolicyStatus) -> Vec<(&'static str, String)> {
         0 => String::new(),
         min => format!(" ({min} needed for I/O)"),
     };
+    let domains = match &policy.rooms[..] {
+        [] => failure_domain(policy.spread).into(),
+        rooms => format!("2 replicas in each of {}", rooms.join(" and ")),
+    };
     vec![
         ("Policy", format!("{}{built_in}", policy.name)),
         ("Replicas", format!("{}{needed}", replicas(&policy))),
         ("Durability", durability(policy.durability).into()),
         ("Devices", media(policy.media).into()),
         ("Cold data", cold::rule_of(&policy).unwrap_or_else(|| "stays in the replicas".into())),
-        ("Failure domain", failure_domain(policy.spread).into()),
+        ("Failure domain", domains),
         ("Locality", locality(policy.locality).into()),
         ("Compression", compression(policy.compression).into()),
         ("Encrypted", if policy.encrypted { "required" } else { "not required" }.into()),

@@ -70,14 +70,14 @@ pub fn state(group: &Group, live_stores: &LiveStores, pool: &Pool) -> &'static s
 /// Returns the state of a group, with the replica counts of its pool in the map.
 pub fn state_in(map: &ClusterMap, group: &Group, live_stores: &LiveStores) -> &'static str {
     let id = u32::from(GroupId(group.id).pool().0);
-    let pool = map.pools.iter().find(|pool| pool.id == id).copied().unwrap_or_default();
+    let pool = map.pools.iter().find(|pool| pool.id == id).cloned().unwrap_or_default();
     state(group, live_stores, &pool)
 }
 
 /// Counts the blocks of `volume` in each group of its pool.
 pub fn of(volume: &Volume, map: &ClusterMap, nodes: &[NodeStatus]) -> Layout {
     let blocks = volume.size_bytes.div_ceil(BLOCK_SIZE as u64);
-    let pool = map.pools.iter().find(|pool| pool.id == volume.pool).copied().unwrap_or_default();
+    let pool = map.pools.iter().find(|pool| pool.id == volume.pool).cloned().unwrap_or_default();
     let mut counts = vec![0; pool.group_count as usize];
     // If a newer cluster uses numbers that are too large for this release, no blocks are counted.
     if let (Ok(id), Ok(group_count)) = (u16::try_from(pool.id), u16::try_from(pool.group_count))
@@ -96,9 +96,9 @@ pub fn of(volume: &Volume, map: &ClusterMap, nodes: &[NodeStatus]) -> Layout {
     });
     Layout {
         volume: volume.clone(),
+        groups: groups.collect(),
         pool,
         blocks,
-        groups: groups.collect(),
         live_stores: LiveStores::of(nodes),
     }
 }

@@ -15,7 +15,7 @@ use xsan_protocol::ids::{BlockIndex, Lineage, NodeId, StoreId, VolumeId};
 use xsan_protocol::limits::NEW_STORE_BYTES;
 use xsan_protocol::map::{Pool, Room, bytes_for_moves};
 use xsan_protocol::objects::describe_volume;
-use xsan_protocol::placement::Domain;
+use xsan_protocol::placement::{Domain, PER_ROOM};
 use xsan_protocol::policy::{Media, Spread};
 use xsan_protocol::proto::{ObjectStore, UsableSpace};
 use xsan_protocol::units::BLOCK_SIZE;
@@ -252,13 +252,25 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// The room of each failure domain. A store whose room is unknown counts as `unknown`, or not at all.
-    fn domains(&self, rooms: &Rooms, unknown: Option<i128>) -> Vec<i128> {
+    /// The sections of the cluster that each take a fixed number of parts: the pool's rooms, or else all nodes.
+    fn sections(&self) -> impl Iterator<Item = (Option<&str>, u8)> {
+        let named = self.pool.rooms.iter().map(|name| (Some(name.as_str()), PER_ROOM as u8));
+        named.chain(self.pool.rooms.is_empty().then_some((None, self.count)))
+    }
+
+    /// The room of each failure domain, or of each node of a named section.
+    ///
+    /// A store whose room is unknown counts as `unknown`, or not at all.
+    fn domains(&self, rooms: &Rooms, section: Option<&str>, unknown: Option<i128>) -> Vec<i128> {
         let mut domains = BTreeMap::new();
         for store in BTreeSet::from_iter(self.places.iter().map(|(store, _)| store).chain(&self.spare)) {
             let Some(room) = rooms.get(store).copied().or(unknown) else { continue };
             let node = &self.state.map().nodes[&store.0];
-            let name = if self.pool.spread == Spread::Domains { node.failure_domain.as_str() } else { "" };
+            let name = match section {
+                Some(name) if name != node.failure_domain => continue,
+                None if self.pool.spread == Spread::Domains => node.failure_domain.as_str(),
+                _ => "",
+            };
             *domains.entry(Domain::of(node.id, name)).or_insert(0) += room.max(0);
         }
         domains.into_values().collect()
@@ -267,7 +279,12 @@ impl<'a> Layout<'a> {
     /// The room that the parts of this much data can use. A failure domain holds at most one.
     fn usable(&self, bytes: i128, rooms: &Rooms) -> i128 {
         let part = self.part(bytes);
-        self.domains(rooms, Some(part)).into_iter().map(|room| room.min(part)).sum()
+        let of_section = |(name, count): (Option<&str>, u8)| {
+            let sum: i128 =
+                self.domains(rooms, name, Some(part)).into_iter().map(|room| room.min(part)).sum();
+            sum.min(part * i128::from(count))
+        };
+        self.sections().map(of_section).sum()
     }
 
     fn fits(&self, bytes: i128, rooms: &Rooms) -> bool {
@@ -276,11 +293,15 @@ impl<'a> Layout<'a> {
 
     /// The most data that fits. If each of the largest domains takes one part, the others must take the rest.
     fn largest(&self, rooms: &Rooms) -> Option<u64> {
-        let mut domains = self.domains(rooms, None);
-        domains.sort_unstable();
-        let surplus = domains.len().checked_sub(self.count.into())?;
-        let part = |rest: u8| domains[..surplus + usize::from(rest)].iter().sum::<i128>() / i128::from(rest);
-        u64::try_from((1..=self.count).map(part).min()? * i128::from(self.data_parts)).ok()
+        let of_section = |(name, count): (Option<&str>, u8)| {
+            let mut domains = self.domains(rooms, name, None);
+            domains.sort_unstable();
+            let surplus = domains.len().checked_sub(count.into())?;
+            let part =
+                |rest: u8| domains[..surplus + usize::from(rest)].iter().sum::<i128>() / i128::from(rest);
+            u64::try_from((1..=count).map(part).min()? * i128::from(self.data_parts)).ok()
+        };
+        self.sections().map(of_section).min()?
     }
 }
 
@@ -324,6 +345,21 @@ mod tests {
         let rooms =
             Rooms::from_iter(Layout::replicas(&state, &pool).places.iter().map(|(store, _)| (*store, 100)));
         assert_eq!(layout.largest(&rooms), Some(200));
+    }
+
+    #[test]
+    fn the_smaller_room_limits_a_pool_with_rooms() {
+        let state = sample::rooms(&["a", "a", "a", "b", "b", "witness"]);
+        let layout = Layout::replicas(&state, state.map().pools.values().next().expect("it has one"));
+        let free = |bytes: [i128; 6]| {
+            Rooms::from_iter((1..).zip(bytes).map(|(id, bytes)| ((NodeId(id), StoreId(id.into())), bytes)))
+        };
+        for (bytes, largest) in [([100, 100, 100, 900, 900, 900], 150), ([900, 900, 900, 900, 100, 900], 100)]
+        {
+            assert_eq!(layout.largest(&free(bytes)), Some(largest));
+            let fits = |more| layout.fits(i128::from(largest) + more, &free(bytes));
+            assert!(fits(0) && !fits(1));
+        }
     }
 
     /// Regression: right after a client had filled the stores, their old reports let a move pass that could not fit.

@@ -37,6 +37,8 @@ const STANDBY_REMEDY: &str = "wait for the mirror's next point, which has all da
 const SAVE_REMEDY: &str =
     "its saved memory no longer fits the disk; run virsh managedsave-remove on that host";
 const DOMAIN_REMEDY: &str = "give a node of another failure domain a vote, with xsan-cli node vote NODE prefer; start it first if it is down";
+const WITNESS_REMEDY: &str =
+    "join a witness at a third site, with a failure domain of its own; it needs no disks";
 const STUCK_REMEDY: &str =
     "repair or thaw the file system of its data directory; until then, its vote does not count";
 const SMALL_REMEDY: &str = "add nodes until there are three, of which the third needs no disks; a cluster for trials can stay as it is";
@@ -78,6 +80,7 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     for (check, object, message) in [
         clocks::findings(survey),
         links::findings(survey),
+        super::rooms::findings(survey),
         super::guests::findings(survey),
         super::nvme::findings(survey),
         super::mirrors::findings(survey),
@@ -133,6 +136,7 @@ impl Findings {
             Check::DataDown,
             Check::NoQuorumMargin,
             Check::GroupsDegraded,
+            Check::RoomMissing,
             Check::GroupsAtRisk,
             Check::SlowMember,
             Check::Resync,
@@ -184,7 +188,10 @@ fn check_cluster(survey: &Survey, status: &proto::ClusterStatusReply, found: &mu
         found.add(Check::NoQuorumMargin, cluster(), message());
     } else if let Some(domain) = margin.needed_domain() {
         let message = format!("the voters have no majority without failure domain {domain}");
-        found.add_with_remedy(Check::NoQuorumMargin, cluster(), message, DOMAIN_REMEDY);
+        let domains = BTreeSet::from_iter(survey.state.map().nodes.values().map(|node| &node.failure_domain));
+        let lacks_witness = domains.len() < 3 && !survey.state.room_pairs().is_empty();
+        let remedy = if lacks_witness { WITNESS_REMEDY } else { DOMAIN_REMEDY };
+        found.add_with_remedy(Check::NoQuorumMargin, cluster(), message, remedy);
     }
     let lowered = survey.state.map().pools.values().filter(|pool| pool.usual_min_replicas.is_some());
     if let groups @ 1.. = lowered.map(|pool| u32::from(pool.group_count)).sum::<u32>() {

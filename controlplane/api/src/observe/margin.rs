@@ -45,7 +45,7 @@ impl<'a> Margin<'a> {
         self.voters.iter().filter(|node| self.works(node) && !fails(node)).count()
     }
 
-    /// A failure domain whose loss would end the majority, although the nodes span three.
+    /// A failure domain whose loss would end the majority, although the nodes span three, or although it is a room.
     pub fn needed_domain(&self) -> Option<&'a str> {
         // A node without a configured domain is a domain of its own.
         let domain = |node: &'a Node| {
@@ -55,7 +55,8 @@ impl<'a> Margin<'a> {
         };
         let all = BTreeSet::from_iter(self.survey.state.map().nodes.values().map(domain));
         let is_needed = |name: &&str| self.votes_without(|node| node.failure_domain == *name) < self.quorum();
-        all.iter().filter(|_| all.len() >= 3).filter_map(|name| name.ok()).find(is_needed)
+        let rooms = self.survey.state.room_pairs().into_iter().flatten();
+        all.iter().filter(|_| all.len() >= 3).filter_map(|name| name.ok()).chain(rooms).find(is_needed)
     }
 }
 

@@ -31,6 +31,7 @@ pub mod plans;
 pub mod quotas;
 pub mod returns;
 mod room;
+mod rooms;
 #[cfg(test)]
 pub mod sample;
 pub mod status;

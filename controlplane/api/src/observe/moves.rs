@@ -28,7 +28,9 @@ pub fn describe(state: &ClusterState, pool: &Pool) -> String {
 
 pub fn describe_replicas(pool: &Pool) -> String {
     let noun = if pool.replica_count == 1 { "replica" } else { "replicas" };
-    format!("{} {}", pool.replica_count, on_devices(pool, noun, pool.media))
+    let rooms =
+        if pool.rooms.is_empty() { String::new() } else { format!(" in rooms {}", pool.rooms.join(" and ")) };
+    format!("{} {}{rooms}", pool.replica_count, on_devices(pool, noun, pool.media))
 }
 
 /// Returns a text such as `4+2 fragments on hdd`.

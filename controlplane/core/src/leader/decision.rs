@@ -25,6 +25,7 @@ use crate::placement::Proposal;
 use crate::placement::planner::Planner;
 use crate::placement::reach::Reach;
 use crate::placement::reports::SpaceReports;
+use crate::placement::rooms;
 use crate::placement::usage::Usage;
 use crate::state::ClusterState;
 use crate::state::command::{Command, Detach};
@@ -48,6 +49,7 @@ impl Decision {
     /// `slow` are the nodes that are far slower than their peers.
     pub fn make(&mut self, state: &ClusterState, slow: &BTreeSet<NodeId>, contacts: &Contacts) {
         self.deciders.on_reports(std::mem::take(&mut self.reports));
+        self.leases.set_aside(rooms::without_lease(self.now, state, contacts));
         self.commands =
             self.deciders.decide(self.now, state, &mut self.leases, &mut self.proposals, slow, contacts);
         if !self.leases.is_cut_off(self.now, state) {

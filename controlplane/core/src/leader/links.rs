@@ -14,6 +14,7 @@ use crate::links::Link;
 use crate::links::contacts::Contacts;
 use crate::placement::isolate::isolate;
 use crate::placement::reach::Reach;
+use crate::placement::rooms;
 use crate::state::ClusterState;
 use crate::state::command::Command;
 use crate::state::distrust::Distrust;
@@ -73,7 +74,8 @@ impl Links {
         let is_due = self.isolated_at.is_none_or(|last| now.since(last) >= ISOLATE_INTERVAL);
         if is_due || wanted.links != present.links {
             self.isolated_at = Some(now);
-            wanted.isolated = isolate(state, reach.with(state, wanted.clone()), out);
+            let room = rooms::to_isolate(now, state, contacts, &(&wanted.links | reach.failing()));
+            wanted.isolated = isolate(state, reach.with(state, wanted.clone()), out, &room);
         }
         (wanted != *present).then(|| Command::SetDistrust((&wanted).into()))
     }

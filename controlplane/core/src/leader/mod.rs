@@ -189,6 +189,7 @@ impl Term {
     /// Returns the commands that are due. The caller commits them in order, and then calls `on_committed`.
     pub fn end_decision(&mut self, now: BootTime, state: &ClusterState, decision: Decision) -> Vec<Command> {
         let Decision { deciders, leases, proposals, mut commands, .. } = decision;
+        self.leases.set_aside(leases.aside().clone());
         let later = std::mem::replace(&mut self.proposals, proposals);
         self.on_proposals(later);
         (self.out, self.shortage) = (deciders.planner.out().clone(), deciders.planner.shortage());

@@ -107,6 +107,7 @@ pub struct LeaseTable {
     lacked_quorum: BootTime,
     nodes: BTreeMap<NodeId, Entry>,
     held: BTreeSet<NodeId>,
+    aside: BTreeSet<NodeId>,
 }
 
 impl LeaseTable {
@@ -117,6 +118,7 @@ impl LeaseTable {
             lacked_quorum: since,
             nodes: BTreeMap::new(),
             held: BTreeSet::new(),
+            aside: BTreeSet::new(),
         }
     }
 
@@ -125,7 +127,7 @@ impl LeaseTable {
     /// A node whose beats arrive but that receives no answers is deaf, and gets no lease.
     /// Otherwise its groups would stand still for as long as it is deaf.
     /// It gets answers of length zero, which show when it can receive again.
-    /// The same holds for a node that receives no maps: see `await_map`.
+    /// The same holds for a node that receives no maps: see `await_map`. It also holds for the nodes of `set_aside`.
     ///
     /// - `registered`: the incarnation of the node's data process in the cluster state.
     /// - `may_grant`: whether this leader may grant leases, see `Leadership::may_grant`.
@@ -173,7 +175,10 @@ impl LeaseTable {
         }
         entry.unheard_since.get_or_insert(now);
         let lacks_map = entry.awaited.is_some_and(|(_, since)| now.since(since) >= MAP_WAIT_MAX);
-        if entry.is_deaf(now) || lacks_map && !Mutation::LeaseWithoutMaps.is_on() {
+        if entry.is_deaf(now)
+            || self.aside.contains(&beat.node)
+            || lacks_map && !Mutation::LeaseWithoutMaps.is_on()
+        {
             return Some(Duration::ZERO);
         }
         let length = if Mutation::DeadBeforeLeaseEnds.is_on() { LEASE / 2 } else { LEASE + LEASE_SLACK };
@@ -265,6 +270,15 @@ impl LeaseTable {
     /// The nodes of the last `hold`.
     pub const fn held(&self) -> &BTreeSet<NodeId> {
         &self.held
+    }
+
+    /// Lets the leases of these nodes run out, until the next call. `placement::rooms` has the reason.
+    pub fn set_aside(&mut self, nodes: BTreeSet<NodeId>) {
+        self.aside = nodes;
+    }
+
+    pub const fn aside(&self) -> &BTreeSet<NodeId> {
+        &self.aside
     }
 
     /// Ends `hold`, once the proposal is applied.

@@ -29,6 +29,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, NodeId};
 use xsan_formats::map::{Group, Member, Pool};
 use xsan_formats::mutation::Mutation;
+use xsan_formats::placement::PER_ROOM;
 
 use super::{MemberState, Memory, PrimaryCounts, Proposal, ProposedChange, Settling, View, reach};
 use crate::links::Plane;
@@ -278,6 +279,7 @@ fn grant(
     let acting = members.iter().filter(|member| !member.learner).count();
     let serving = view.serving(members);
     let able = |member: &Member| !member.learner && view.member_state(member) == MemberState::Live;
+    let is_last_in_room = view.is_last_in_room(pool, members, proposal.node);
     let member = members.iter_mut().find(|member| member.node == proposal.node)?;
     match proposal.change {
         ProposedChange::Promote => {
@@ -289,7 +291,7 @@ fn grant(
                 view.reach.trusts(Plane::Data, from, proposal.node)
                     || view.reach.is_isolated(from) && !view.reach.is_isolated(proposal.node)
             });
-            let held = (view.should_stay_learner(proposal.node) || !is_trusted) && enough;
+            let held = (view.should_stay_learner(proposal.node) && !is_last_in_room || !is_trusted) && enough;
             // The proposal holds only for the incarnation of the learner that the primary knows.
             let known = group.learners().any(|learner| learner.incarnation == member.incarnation);
             if member.learner && known && view.member_state(member) == MemberState::Live && !held {
@@ -318,13 +320,14 @@ fn grant(
         ProposedChange::Demote | ProposedChange::DemoteUnreached | ProposedChange::Exclude => {
             // Before the epoch is settled, a silent member may have the only complete copy.
             let alone = group.primary.is_some_and(|primary| view.has_everything(group, primary));
-            let enough = acting > usize::from(pool.min_replicas) && (group.is_settled() || alone);
+            let is_needed = acting <= usize::from(pool.min_replicas) || is_last_in_room;
+            let enough = !is_needed && (group.is_settled() || alone);
             // Exclusion is always safe: it follows a comparison of all journals.
             // The primary has every entry that any of them has.
             let spare = enough || proposal.change == ProposedChange::Exclude;
             if !member.learner && spare && view.may_leave(group, member) {
                 member.learner = true;
-            } else if !member.learner && acting <= usize::from(pool.min_replicas) {
+            } else if !member.learner && is_needed {
                 memory.refused_demotions.insert(group.id, view.now);
             }
         }
@@ -336,13 +339,17 @@ fn grant(
     None
 }
 
-/// Makes slow members learners while `min_replicas` others act.
+/// Makes slow members learners while `min_replicas` others act, and another one in their room.
 /// A learner gets every write, and no write waits for it.
 fn demote_slow(view: &View<'_>, pool: &Pool, group: &Group, members: &mut [Member]) {
-    let spare = view.serving(members).saturating_sub(usize::from(pool.min_replicas));
-    let slow = members.iter_mut().filter(|member| !member.learner && view.is_slow(member.node));
-    let slow = slow.filter(|member| view.may_leave(group, member));
-    slow.take(spare).for_each(|member| member.learner = true);
+    let mut spare = view.serving(members).saturating_sub(usize::from(pool.min_replicas));
+    for index in 0..members.len() {
+        let member = &members[index];
+        let is_due = spare > 0 && !member.learner && view.is_slow(member.node);
+        if is_due && view.may_leave(group, member) && !view.is_last_in_room(pool, members, member.node) {
+            (members[index].learner, spare) = (true, spare - 1);
+        }
+    }
 }
 
 /// Removes surplus learners and surplus acting members once the group has all its replicas.
@@ -355,10 +362,14 @@ fn drop_surplus(view: &View<'_>, pool: &Pool, group: &Group, members: &mut Vec<M
         let is_spare = is_whole || view.is_abandoned_copy(member);
         !member.learner || !is_spare || view.is_target(group.id, member.node)
     });
+    // Each room counts by itself.
+    let wanted = if pool.rooms.is_empty() { wanted } else { PER_ROOM };
     while acting(members) > wanted {
         let surplus = members.iter().position(|member| {
+            let is_near =
+                |other: &&Member| !other.learner && view.state.share_room(pool, member.node, other.node);
             let elsewhere = !member.learner && !view.is_target(group.id, member.node);
-            elsewhere && view.may_leave(group, member)
+            elsewhere && members.iter().filter(is_near).count() > wanted && view.may_leave(group, member)
         });
         let Some(surplus) = surplus else { return };
         members.remove(surplus);

@@ -24,7 +24,14 @@ const CANDIDATES_MAX: usize = 8;
 /// Returns the nodes to isolate. `reach` has the present choice, which stays unless another one is better.
 ///
 /// An isolated node in `out` stays isolated while it has a broken link. Otherwise its replicas would move back to it.
-pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+///
+/// The nodes of `room` are isolated in any case.
+pub fn isolate(
+    state: &ClusterState,
+    mut reach: Reach,
+    out: &BTreeSet<NodeId>,
+    room: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
     let mut broken = BTreeMap::<NodeId, u32>::new();
     let links = reach.distrust.links.iter().filter(|link| link.plane == Plane::Data);
     let links = Vec::from_iter(links.map(|link| [link.from, link.to]));
@@ -36,7 +43,7 @@ pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -
         reach.distrust.isolated.clone_from(isolated);
         total_cost(state, &reach)
     };
-    let (mut chosen, mut harm) = (BTreeSet::new(), rate(&BTreeSet::new()).0);
+    let (mut chosen, mut harm) = (room.clone(), rate(room).0);
     while harm > 0 {
         let open = links.iter().filter(|ends| !ends.iter().any(|node| chosen.contains(node)));
         let open = BTreeSet::from_iter(open.flatten());
@@ -52,7 +59,7 @@ pub fn isolate(state: &ClusterState, mut reach: Reach, out: &BTreeSet<NodeId>) -
         harm = less;
         chosen.insert(node);
     }
-    if (rate(&present).0, present.len()) <= (harm, chosen.len()) {
+    if present.is_superset(room) && (rate(&present).0, present.len()) <= (harm, chosen.len()) {
         return present;
     }
     &chosen | &(&present & out)

@@ -7,7 +7,7 @@
 //! - `balance` moves primaries and replicas while all groups are healthy.
 //! - `space` chooses where replicas belong; below feature level `SPACE`, `xsan_formats::placement` does.
 //! - `keepers` replaces the stores that hold the fragments of cold data, as `space` has planned.
-//! - `reach` and `isolate` work around broken links.
+//! - `reach` and `isolate` work around broken links, and `rooms` around one between two rooms.
 //! - `slow` decides which nodes are far slower than their peers.
 //!
 //! Invariants
@@ -26,6 +26,7 @@ pub mod maintenance;
 pub mod planner;
 pub mod reach;
 pub mod reports;
+pub mod rooms;
 pub mod slow;
 pub mod space;
 pub mod usage;

@@ -14,7 +14,7 @@
 //! With three replicas and one demoted, a second failure stops the group until the slow replica acts.
 //!
 //! Demotion (in `decide`, `maintenance` and `balance`)
-//! - A group keeps `min_replicas` acting members that are not in maintenance.
+//! - A group keeps `min_replicas` acting members that are not in maintenance, and one in each of its rooms.
 //! - A demoted replica acts again once its node is no longer slow.
 //! - A demoted replica acts at once if too few other members act, or if another one makes no progress.
 //!   No replica of that group is then demoted for `SHORT_FOR`.

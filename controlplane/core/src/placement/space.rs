@@ -22,7 +22,7 @@
 //! Invariants
 //! - A new replica must fit below its store's fill limit, together with all copies on their way there.
 //!   Exceptions: its group has too few members for I/O, or lacks a replica of which the store has most.
-//! - Two replicas of a group are never planned in one failure domain.
+//! - Two replicas of a group are never planned in one failure domain. With rooms, three never are.
 //! - A leaving store gets no replica, except a missing one of which it has most. A plain store gets none from an encrypted pool.
 //! - A node without a failure domain is a domain of its own.
 //! - No store gets more than `STORE_GROUPS_MAX` groups, or `STORE_HOME_GROUPS_MAX` with a home.
@@ -255,12 +255,14 @@ impl SpacePlanner {
             held.map_or(0, |held| held + 1).max(last.map_or(0, |last| last.stopped_bytes))
         };
         let stopped_bytes = group.learners().map(stopped).max().unwrap_or(0);
+        let rooms = layout.rooms_of(pool);
         layout.groups.push(Group {
             id: group.id,
             replica_count,
             min_replicas: usize::from(pool.min_replicas),
             media: pool.media,
             spread: pool.spread,
+            rooms,
             is_encrypted: pool.encrypted,
             home: pool.home,
             has_set: pool.home.is_some() && input.state.feature_level() >= FeatureLevel::HOME_SETS,
@@ -379,7 +381,10 @@ fn copies_to(layout: &Layout<'_>, store: usize, urgency: Urgency) -> Vec<(u64, u
 fn drop_surplus(layout: &mut Layout<'_>, index: usize) {
     loop {
         let group = &layout.groups[index];
-        if group.places.len() <= group.replica_count {
+        let is_shared = |index: usize| !layout.is_free(group, group.places[index].store, Some(index));
+        // One room may have too many while the other has too few.
+        let has_full_room = group.rooms.is_some() && (0..group.places.len()).any(is_shared);
+        if group.places.len() <= group.replica_count && !has_full_room {
             return;
         }
         let is_known = |place: &Place| layout.stores[place.store].access != Access::Unreported;
@@ -387,27 +392,28 @@ fn drop_surplus(layout: &mut Layout<'_>, index: usize) {
             // All replicas keep their places until every node has reported.
             return;
         }
-        let is_idle = |place: &Place| {
+        let places =
+            || group.places.iter().enumerate().filter(|(index, _)| !has_full_room || is_shared(*index));
+        let is_idle = |(_, place): &(usize, &Place)| {
             place.state == ReplicaState::Learner && layout.stores[place.store].access == Access::Closed
         };
-        let surplus = group.places.iter().position(is_idle).or_else(|| {
-            let acting =
-                group.places.iter().enumerate().filter(|(_, place)| place.state == ReplicaState::Acting);
+        let surplus = places().find(is_idle).or_else(|| {
+            let acting = places().filter(|(_, place)| place.state == ReplicaState::Acting);
             let badness = |(index, place): &(usize, &Place)| {
-                let is_shared = !layout.is_free(group, place.store, Some(*index));
                 let suits = layout.suits(group, place.store);
                 let is_home = layout.keeps_at_home(group, place.store);
                 (
-                    is_shared,
+                    is_shared(*index),
                     layout.stores[place.store].is_leaving,
                     !suits,
                     !is_home,
                     layout.fill(place.store, layout.load(place.store)),
                 )
             };
-            acting.max_by_key(badness).map(|(index, _)| index)
+            acting.max_by_key(badness)
         });
-        layout.take(index, surplus.unwrap_or(group.places.len() - 1));
+        let (surplus, _) = surplus.or_else(|| places().next_back()).expect("the group has too many places");
+        layout.take(index, surplus);
     }
 }
 

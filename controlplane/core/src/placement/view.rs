@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, MapVersion, NodeId, StoreId};
-use xsan_formats::map::{Group, Member};
+use xsan_formats::map::{Group, Member, Pool};
 use xsan_formats::mutation::Mutation;
 
 use super::Targets;
@@ -77,6 +77,12 @@ impl View<'_> {
             .iter()
             .filter(|member| !member.learner && !self.state.nodes().is_in_maintenance(member.node))
             .count()
+    }
+
+    /// Whether the pool has rooms, and no other member than that of `node` serves in its room.
+    pub fn is_last_in_room(&self, pool: &Pool, members: &[Member], node: NodeId) -> bool {
+        let is_beside = |other: &&Member| other.node != node && self.state.share_room(pool, node, other.node);
+        !pool.rooms.is_empty() && members.iter().filter(is_beside).all(|other| self.serving(&[*other]) == 0)
     }
 
     /// Whether another node should be preferred as primary.

@@ -229,7 +229,17 @@ pub enum StateError {
     ShrinkLosesData { name: String, old_bytes: u64, new_bytes: u64 },
     #[error("{replica_count} replicas were requested, 1 to {REPLICAS_MAX} are possible")]
     ReplicaCountInvalid { replica_count: u8 },
-    #[error("{error}; add nodes, or lower the replica count")]
+    #[error("{object}: per-domain 2 needs {needs}")]
+    RoomsNeed { object: String, needs: &'static str },
+    #[error(
+        "{object}: per-domain 2 needs exactly two failure domains with two nodes that have a store, and the cluster has {}; give the nodes of each room the same failure domain",
+        if rooms.is_empty() { "none".to_owned() } else { rooms.join(", ") }
+    )]
+    RoomsNotTwo { object: String, rooms: Vec<String> },
+    #[error(
+        "{error}; add nodes, or {}",
+        if matches!(error, PlacementError::RoomTooSmall { .. }) { "replace its failed devices" } else { "lower the replica count" }
+    )]
     Placement { error: PlacementError },
     #[error(
         "{replica_count} encrypted replicas need encrypted stores in as many failure domains, and {nodes} node(s) have one"
@@ -384,6 +394,7 @@ impl StateError {
             | Self::CodeUnknown { .. }
             | Self::TiersInvalid { .. }
             | Self::ReplicasBelowCode { .. }
+            | Self::RoomsNeed { .. }
             | Self::NodeStays { .. }
             | Self::FieldAlone { .. }
             | Self::PolicyBuiltIn { .. }
@@ -486,7 +497,7 @@ impl StateError {
             Self::ClientOutdated { .. } => Code::ClientOutdated,
             Self::ShrinkLosesData { .. } => Code::ShrinkLosesData,
             Self::EncryptionMissing { .. } | Self::CodeLacksEncryption { .. } => Code::EncryptionMissing,
-            Self::CodeTooWide { .. } => Code::TooFewNodes,
+            Self::CodeTooWide { .. } | Self::RoomsNotTwo { .. } => Code::TooFewNodes,
             Self::Placement { error } => error.code(),
             Self::GroupInvalid { .. } => Code::Internal,
             Self::ReleaseTooOld { .. } => Code::ReleaseTooOld,
@@ -572,6 +583,8 @@ impl StateError {
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
             Self::MinimumAboveMaximum { object, .. }
             | Self::ReplicasBelowCode { object, .. }
+            | Self::RoomsNeed { object, .. }
+            | Self::RoomsNotTwo { object, .. }
             | Self::CodeTooWide { object, .. }
             | Self::CodeLacksEncryption { object, .. } => object.clone(),
             Self::VolumeMoving { name }

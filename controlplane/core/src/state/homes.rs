@@ -161,7 +161,8 @@ impl ClusterState {
 
     /// Whether a node stays in the cluster, and has a working store on the devices that a pool asks for.
     fn has_store_for(&self, pool: &Pool, node: NodeId) -> bool {
-        let data = self.map.nodes.get(&node).and_then(|node| node.data.as_ref());
+        let host = self.map.nodes.get(&node).filter(|node| pool.may_use_domain(&node.failure_domain));
+        let data = host.and_then(|node| node.data.as_ref());
         let mut stores = data.into_iter().flat_map(|data| &data.stores);
         self.nodes.departure(node) == Departure::Stays
             && stores.any(|store| pool.may_use(store) && pool.media.includes(&store.media))

@@ -52,6 +52,7 @@ mod pools;
 pub mod quotas;
 mod recovery;
 mod reseed;
+mod rooms;
 mod roster;
 mod schedules;
 pub mod scrub;
@@ -340,7 +341,11 @@ impl ClusterState {
                 && !self.nodes.is_fenced(id)
                 && !left_out.contains(&id)
         };
-        let nodes = self.map.nodes.values().filter(|node| stays(node.id));
+        let nodes = self
+            .map
+            .nodes
+            .values()
+            .filter(|node| stays(node.id) && pool.may_use_domain(&node.failure_domain));
         nodes
             .filter_map(|node| {
                 let data = node.data.as_ref()?;

@@ -47,7 +47,7 @@ pub(super) fn places_alike(a: &Pool, b: &Pool) -> bool {
     let rules = |pool: &Pool| {
         (pool.replica_count, pool.wanted_min_replicas(), pool.media, pool.spread, pool.home, pool.encrypted)
     };
-    rules(a) == rules(b) && (a.code, a.cold_media) == (b.code, b.cold_media)
+    rules(a) == rules(b) && (a.code, a.cold_media, &a.rooms) == (b.code, b.cold_media, &b.rooms)
 }
 
 impl ClusterState {
@@ -106,7 +106,7 @@ impl ClusterState {
             locality: self.policies.first_locality(),
             ..Policy::default()
         };
-        let policy = changed(&new, change, self.feature_level())?;
+        let policy = self.with_rooms(changed(&new, change, self.feature_level())?, change.per_domain)?;
         self.check_keepers_fit(&format!("policy {}", policy.name), &pool_of(&policy, policy.replica_count))?;
         self.policies.set(policy.clone(), touched)?;
         Ok(Reply::Policy(Box::new(policy)))
@@ -121,7 +121,7 @@ impl ClusterState {
         let name = &change.name;
         let before =
             self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.clone() })?;
-        let policy = changed(&before, change, self.feature_level())?;
+        let policy = self.with_rooms(changed(&before, change, self.feature_level())?, change.per_domain)?;
         let followers: Vec<VolumeId> = self.followers(name).map(|volume| volume.id).collect();
         if policy == before {
             return Ok(Reply::Policy(Box::new(policy)));
@@ -293,7 +293,8 @@ pub(super) fn pool_of(policy: &Policy, replica_count: u8) -> Pool {
     };
     let Policy { media, spread, encrypted, cold_media, .. } = *policy;
     let code = policy.cools().then(|| policy.erasure.unwrap_or(ErasureCode::copies(replica_count.max(1))));
-    Pool { replica_count, min_replicas: min, media, spread, encrypted, code, cold_media, ..Pool::default() }
+    let (min_replicas, rooms) = (min, policy.rooms.clone());
+    Pool { replica_count, min_replicas, media, spread, encrypted, code, cold_media, rooms, ..Pool::default() }
 }
 
 /// Returns the policy after a change.
@@ -368,6 +369,7 @@ fn changed(before: &Policy, change: &PolicyChange, level: FeatureLevel) -> Resul
         compression,
         encrypted,
         priority,
+        rooms: before.rooms.clone(),
         ..*before
     };
     if level >= FeatureLevel::ERASURE_CODES { with_cold_fields(policy, change) } else { Ok(policy) }

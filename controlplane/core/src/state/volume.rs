@@ -148,6 +148,9 @@ impl ClusterState {
         if replica_count == 0 || usize::from(replica_count) > REPLICAS_MAX {
             return Err(StateError::ReplicaCountInvalid { replica_count });
         }
+        if !wanted.rooms.is_empty() {
+            super::rooms::check_count(&describe_volume(volume), replica_count)?;
+        }
         if let Some(pool) = self.newest_pool_like(wanted) {
             return Ok(pool.id);
         }

@@ -45,6 +45,7 @@ fn read(fields: &mut Fields) -> Result<PolicyChange, Failure> {
         name: fields.text("name")?,
         replica_count: fields.optional("replica_count")?,
         min_replicas: fields.optional("min_replicas")?,
+        per_domain: fields.optional("per_domain")?,
         durability: fields.word("durability", durability)?,
         media: fields.word("media", policy::media)?,
         spread: fields.word("failure_domain", policy::failure_domain)?,

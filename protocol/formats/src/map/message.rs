@@ -12,6 +12,7 @@ use crate::ids::{
     ShardIndex, StoreId, VolumeHandle, VolumeId,
 };
 use crate::limits::is_group_count;
+use crate::placement::PER_ROOM;
 use crate::policy::{Compression, Media, Priority, Spread};
 use crate::proto;
 
@@ -306,7 +307,11 @@ impl TryFrom<proto::Pool> for Pool {
                 .ok_or(MapError { field: "pools.cold_media", entry })?,
             usual_min_replicas: Some(narrow(pool.usual_min_replicas, "pools.usual_min_replicas", entry)?)
                 .filter(|usual| *usual != 0),
+            rooms: pool.rooms,
         };
+        if !decoded.rooms.is_empty() && decoded.rooms.len() * PER_ROOM != decoded.replica_count.into() {
+            return Err(MapError { field: "pools.rooms", entry });
+        }
         if !is_group_count(decoded.group_count) || !decoded.id.0.is_multiple_of(decoded.id_count()) {
             return Err(MapError { field: "pools.group_count", entry });
         }
@@ -333,6 +338,7 @@ impl From<&Pool> for proto::Pool {
             code: pool.code.map(ErasureCode::to_message),
             cold_media: pool.cold_media.to_message(),
             usual_min_replicas: pool.usual_min_replicas.map_or(0, u32::from),
+            rooms: pool.rooms.clone(),
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::{Candidate, Placement, PlacementError, Replica, Usable, check_enough, hash, usable};
+use super::{Candidate, Placement, PlacementError, Replica, Usable, check_enough, hash, rooms, usable};
 use crate::feature::FeatureLevel;
 use crate::ids::StoreId;
 use crate::map::Pool;
@@ -84,6 +84,9 @@ fn deal_to(pool: &Pool, domains: &[Vec<(Replica, u64)>], width: usize) -> Vec<Ve
 /// # Errors
 /// 108 `TooFewNodes`: there are fewer nodes with a store, or fewer failure domains, than replicas.
 pub fn place_evenly(pool: &Pool, candidates: &[Candidate]) -> Result<Vec<Placement>, PlacementError> {
+    if !pool.rooms.is_empty() {
+        return rooms::place(pool, candidates, place_evenly);
+    }
     let nodes = usable(pool, candidates, FeatureLevel::GROUP_COUNTS);
     check_enough(&nodes, pool.replica_count)?;
     let domains = domains(&nodes);
@@ -106,6 +109,12 @@ pub fn place_evenly(pool: &Pool, candidates: &[Candidate]) -> Result<Vec<Placeme
 ///
 /// A domain gets at most one store of each group. The smaller domains then get more than their capacity suggests.
 pub fn largest_share_ppm(pool: &Pool, candidates: &[Candidate], width: usize) -> Option<u64> {
+    if !pool.rooms.is_empty() {
+        let share = |room: &String| {
+            largest_share_ppm(&rooms::half(pool), &rooms::candidates_in(room, candidates), rooms::PER_ROOM)
+        };
+        return pool.rooms.iter().try_fold(0, |largest, room| Some(share(room)?.max(largest)));
+    }
     let mut domains = domains(&usable(pool, candidates, FeatureLevel::GROUP_COUNTS));
     domains.sort_by_cached_key(|stores| Reverse(capacity_mib(stores)));
     let mut left_mib: u128 = domains.iter().map(|stores| u128::from(capacity_mib(stores))).sum();

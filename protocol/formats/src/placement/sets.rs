@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Candidate, Placement, Replica, Usable, apart_from, deal, usable};
+use super::{Candidate, PER_ROOM, Placement, Replica, Usable, apart_from, deal, usable};
 use crate::feature::FeatureLevel;
 use crate::ids::{NodeId, StoreId};
 use crate::map::Pool;
@@ -27,6 +27,12 @@ pub fn place_in_sets(
     let others = apart_from(pool, home, candidates);
     let others = usable(pool, &others, FeatureLevel::HOME_SETS);
     let firsts = deal(pool, std::slice::from_ref(home), 1)?.concat();
+    let domains =
+        BTreeMap::from_iter(candidates.iter().chain([home]).map(|one| (one.node, &one.failure_domain)));
+    let has_place = |set: &[Replica], node: NodeId| {
+        pool.rooms.is_empty()
+            || set.iter().filter(|one| domains[&one.node] == domains[&node]).count() < PER_ROOM
+    };
     let mut sets = BTreeMap::new();
     for &(store, _) in &home.stores {
         let count = firsts.iter().filter(|first| first.store == store).count() as u64;
@@ -35,7 +41,7 @@ pub fn place_in_sets(
             let (node, store) = least_loaded(&free, &held, count, home.node)?;
             *held.entry((node.node, store)).or_default() += count;
             set.push(Replica { node: node.node, store });
-            free.retain(|other| other.domain != node.domain);
+            free.retain(|other| other.domain != node.domain && has_place(&set, other.node));
         }
         sets.insert(store, set);
     }

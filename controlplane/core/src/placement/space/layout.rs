@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use xsan_formats::cold::FragmentGroup;
 use xsan_formats::ids::{GroupId, NodeId, StoreId};
 use xsan_formats::limits::{STORE_GROUPS_MAX, STORE_HOME_GROUPS_MAX};
+use xsan_formats::map::Pool;
 use xsan_formats::mutation::Mutation;
-use xsan_formats::placement::{Domain, Replica};
+use xsan_formats::placement::{Domain, PER_ROOM, Replica};
 use xsan_formats::policy::{Media, Spread};
 
 use super::PlanInput;
@@ -129,6 +130,8 @@ pub struct Group {
     pub min_replicas: usize,
     pub media: Media,
     pub spread: Spread,
+    /// The numbers of the failure domains that are its rooms. A room without nodes has none.
+    pub rooms: Option<Vec<usize>>,
     pub is_encrypted: bool,
     pub home: Option<NodeId>,
     /// Whether the group should have the same members as others of its pool: see `sets`.
@@ -166,6 +169,7 @@ pub enum Urgency {
 
 pub struct Layout<'a> {
     usage: &'a Usage,
+    domains: BTreeMap<Domain<'a>, usize>,
     pub stores: Vec<Store>,
     pub groups: Vec<Group>,
     pub fill_limit_percent: u64,
@@ -232,7 +236,13 @@ impl<'a> Layout<'a> {
         let keeper_base_bytes = (middle / KEEPER_BASE_PART * capacities.len() as u64 / keepers.max(1)).max(1);
         let fill_limit_percent = u64::from(state.settings().fill_limit_percent);
         stores.sort_by_key(|store| (store.replica.node, store.replica.store));
-        Self { usage, stores, groups: Vec::new(), fill_limit_percent, base_bytes, keeper_base_bytes }
+        Self { usage, domains, stores, groups: Vec::new(), fill_limit_percent, base_bytes, keeper_base_bytes }
+    }
+
+    /// The value of `Group::rooms` for the groups of a pool.
+    pub fn rooms_of(&self, pool: &Pool) -> Option<Vec<usize>> {
+        let numbers = pool.rooms.iter().filter_map(|room| self.domains.get(&Domain::Named(room)).copied());
+        (!pool.rooms.is_empty()).then(|| numbers.collect())
     }
 
     pub fn store_of(&self, replica: Replica) -> Option<usize> {
@@ -453,8 +463,19 @@ impl<'a> Layout<'a> {
     }
 
     /// Whether no place of the group would fail together with `store`. The place number `except` is ignored.
+    ///
+    /// In a room, a second place is allowed on another node. No place changes its room.
     pub fn is_free(&self, group: &Group, store: usize, except: Option<usize>) -> bool {
         let mut others = group.places.iter().enumerate().filter(|(index, _)| Some(*index) != except);
+        if let Some(rooms) = &group.rooms {
+            let Store { domain, replica, .. } = self.stores[store];
+            let mut near =
+                others.map(|(_, place)| &self.stores[place.store]).filter(|other| other.domain == domain);
+            return rooms.contains(&domain)
+                && except.is_none_or(|place| self.stores[group.places[place].store].domain == domain)
+                && near.clone().count() < PER_ROOM
+                && near.all(|other| other.replica.node != replica.node);
+        }
         others.all(|(_, place)| {
             let (a, b) = (&self.stores[place.store], &self.stores[store]);
             match group.spread {

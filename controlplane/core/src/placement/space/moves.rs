@@ -197,9 +197,10 @@ fn homeward(layout: &Layout<'_>) -> Option<Move> {
     })
 }
 
-/// Whether enough other members act while a replica is copied to another store of its node.
+/// Whether enough other members act while a replica is copied to another store of its node. Each room needs one.
 fn may_move_within_node(group: &Group) -> bool {
     group.acting > OTHERS_ACTING_MIN.max(group.min_replicas)
+        && (group.rooms.is_none() || group.acting >= group.replica_count)
 }
 
 /// Finds the move from the fullest store to the emptiest one that improves the balance.

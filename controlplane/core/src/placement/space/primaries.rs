@@ -2,16 +2,18 @@
 //!
 //! The present primary stays preferred, unless another one evens out the number of primaries per node.
 //! A group prefers its home whenever that can lead. It then does not count for the other groups.
+//! With rooms, only the room of the pool's clients leads, if they are all in one. Without clients, that of the home leads.
 //!
 //! Source: the limit on primaries is that of `xsan_formats::placement`.
 
 use std::collections::BTreeMap;
 
-use xsan_formats::ids::NodeId;
+use xsan_formats::ids::{NodeId, PoolId};
 
 use super::PlanInput;
 use super::layout::{Group, Layout, ReplicaState};
 use crate::placement::Targets;
+use crate::state::ClusterState;
 
 /// How far a node's number of primaries may be from its share, in percent.
 const SLACK_PERCENT: u64 = 4;
@@ -36,6 +38,16 @@ pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
         acting.map(|place| node(place.store)).filter(|node| !hands_over(*node)).collect()
     };
     let mut able: Vec<Vec<NodeId>> = layout.groups.iter().map(able).collect();
+    let clients = client_rooms(input.state);
+    for ((pool, _), able) in
+        input.state.groups().zip(&mut able).filter(|((pool, _), _)| !pool.rooms.is_empty())
+    {
+        let room_of = |node| input.state.map().room_of(pool, node);
+        let room = clients.get(&pool.id).copied().unwrap_or_else(|| pool.home.and_then(room_of));
+        if able.iter().any(|node| room_of(*node) == room) {
+            able.retain(|node| room_of(*node) == room);
+        }
+    }
     let home = |(group, able): (&Group, &mut Vec<NodeId>)| {
         group.home.filter(|home| able.contains(home)).inspect(|_| able.clear())
     };
@@ -60,6 +72,22 @@ pub fn targets(layout: &Layout<'_>, input: &PlanInput<'_>) -> Targets {
     };
     let preferred = homes.into_iter().zip(preferred).map(|(home, other)| home.or(other));
     layout.groups.iter().zip(preferred).map(replicas).collect()
+}
+
+/// For each pool that has clients in a room: that room, or `None` if they are in both.
+fn client_rooms(state: &ClusterState) -> BTreeMap<PoolId, Option<&str>> {
+    let (map, mut rooms) = (state.map(), BTreeMap::new());
+    if state.room_pairs().is_empty() {
+        return rooms;
+    }
+    for volume in map.volumes.writable() {
+        for (pool, _) in map.pools_with_data(volume) {
+            for room in volume.attached_nodes.iter().filter_map(|node| map.room_of(pool, *node)) {
+                rooms.entry(pool.id).or_insert(Some(room)).take_if(|known| *known != room);
+            }
+        }
+    }
+    rooms
 }
 
 /// Evens out the preferred primaries, while a node is too far from its share.

@@ -84,7 +84,8 @@ impl<'a> Choice<'a> {
             |uuid: &str| self.chosen.get(uuid).copied().or_else(|| place_of(self.state.guests().get(uuid)?));
         let shunned = Vec::from_iter(partners.filter_map(|(_, other)| place(other)));
         let best = fitting.min_by_key(|node| {
-            (shunned.contains(node), Reverse(self.has_replicas(guest, **node)), Reverse(self.free[*node]))
+            let place = (self.is_outside_rooms(guest, **node), Reverse(self.has_replicas(guest, **node)));
+            (shunned.contains(node), place, Reverse(self.free[*node]))
         });
         let Some(node) = best.copied() else {
             reasons.extend(reasons.is_empty().then(|| "no further host runs libvirtd".to_owned()));
@@ -93,6 +94,14 @@ impl<'a> Choice<'a> {
         self.free.insert(node, self.free[&node] - bytes);
         self.chosen.insert(&guest.uuid, node);
         Ok(node)
+    }
+
+    /// Whether all I/O of some disk would leave the node's site, as that of a witness does.
+    fn is_outside_rooms(&self, guest: &GuestRecord, node: NodeId) -> bool {
+        let map = self.state.map();
+        guest
+            .volumes()
+            .any(|id| !map.pools[&map.volumes[&id].pool].may_use_domain(&map.nodes[&node].failure_domain))
     }
 
     /// Whether a node has replicas of a disk with a home. Other disks are spread over all nodes.
