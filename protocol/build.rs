@@ -6,9 +6,10 @@ use heck::ToSnakeCase;
 use prost_build::{Method, Service, ServiceGenerator};
 
 /// Their own `Debug` leaves out the secrets.
-const WITH_SECRETS: [&str; 8] = [
+const WITH_SECRETS: [&str; 9] = [
     "AddNvmeHostRequest",
     "AddPeerRequest",
+    "CapturedGuest",
     "CreateKeyRequest",
     "CreatePeerTokenReply",
     "CreateTokenReply",

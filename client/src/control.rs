@@ -191,6 +191,15 @@ impl ControlClient {
         }
     }
 
+    /// Returns a client that asks only the node at this address. `None`: the one that this client asks first.
+    #[must_use]
+    pub fn only_at(&self, address: Option<Address>) -> Self {
+        let client = self.separate();
+        let address = address.unwrap_or_else(|| client.addresses().swap_remove(0));
+        client.state().addresses = vec![address];
+        client
+    }
+
     pub(crate) const fn options(&self) -> Options {
         self.options
     }

@@ -5,6 +5,7 @@ use crate::proto;
 xsan_formats::without_secret! {
     AddNvmeHostRequest { name, nqn, has_no_secret, networks, replaces }
     AddPeerRequest { name, own_name, policy, replaces }
+    CapturedGuest { name, uuid, images }
     CreateKeyRequest { name, buckets, read_only }
     CreatePeerTokenReply { expires_unix_ms }
     CreateTokenReply { expires_unix_ms }

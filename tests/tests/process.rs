@@ -74,6 +74,8 @@ mod gateways;
 mod group_counts;
 #[path = "process/guards.rs"]
 mod guards;
+#[path = "process/guest_backups.rs"]
+mod guest_backups;
 #[path = "process/guests.rs"]
 mod guests;
 #[path = "process/holds.rs"]

@@ -179,6 +179,7 @@ impl<'a> MirrorView<'a> {
 pub struct ScheduleView {
     pub name: String,
     pub volumes: Vec<String>,
+    pub guests: Vec<String>,
     pub pools: Vec<String>,
     pub prefixes: Vec<String>,
     pub all: bool,
@@ -206,7 +207,7 @@ impl ScheduleView {
         let patterns = self.pools.iter().map(|pool| format!("{pool}/*"));
         let patterns = patterns.chain(self.prefixes.iter().map(|prefix| format!("{prefix}*")));
         let all = self.volumes.iter().cloned().chain(patterns).chain(self.all.then(|| "*".to_owned()));
-        Vec::from_iter(all).join(",")
+        Vec::from_iter(all.chain(self.guests.iter().map(|guest| format!("guest:{guest}")))).join(",")
     }
 
     /// Creates the view at this time of the cluster.
@@ -223,6 +224,7 @@ impl ScheduleView {
             node: owned(&plan.node),
             name: plan.name.clone(),
             volumes: plan.volumes.clone(),
+            guests: plan.guests.clone(),
             pools: plan.pools.clone(),
             prefixes: plan.prefixes.clone(),
             all: plan.all,

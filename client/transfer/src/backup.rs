@@ -6,6 +6,7 @@
 //! - `prune` chooses the points that expire.
 //! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
 //! - `files` and `buckets` have the formats of those, on top of `chunks`.
+//! - `guests` saves the definition of a guest beside its volumes, and restores them together.
 //!
 //! `NAME:` means a file system wherever a volume can be named, and `NAME/` a bucket.
 
@@ -14,6 +15,7 @@ mod chunks;
 mod create;
 mod delete;
 mod files;
+mod guests;
 mod identity;
 mod list;
 mod packing;
@@ -35,6 +37,7 @@ pub use create::{
     Batch, CreateOptions, Deletions, Outcome, Plan, Planned, Saved, create, create_batch, plan, plan_batch,
 };
 pub use delete::{DeleteOptions, delete};
+pub use guests::{RestoredGuest, RestoredImage, restore_guest};
 pub use list::{Listing, PointState, list, verify};
 pub use packing::Passphrase;
 pub use repository::Place;

@@ -18,6 +18,11 @@ const NAME_BYTES_MAX: u64 = 1023;
 /// A path may lead into a mount that hangs.
 const PATH_WAIT: Duration = Duration::from_secs(20);
 
+/// The words for [`Need::DataFile`] in a point.
+pub const DATA_FILE: &str = "its data file";
+/// QEMU puts the name of a backing file within this many bytes.
+pub const HEAD_BYTES: u64 = 4096;
+
 /// The other file that an image needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Need {
@@ -31,6 +36,29 @@ fn name_in(head: &[u8]) -> Option<(u64, u64)> {
     let offset = u64::from_be_bytes(*head.strip_prefix(b"QFI\xfb")?.get(4..)?.first_chunk()?);
     let length = u64::from(u32::from_be_bytes(*head.get(16..)?.first_chunk()?));
     (offset != 0 && (1..=NAME_BYTES_MAX).contains(&length)).then_some((offset, length))
+}
+
+/// Returns the beginning of an overlay with another backing file, if that differs. `rename` gets the present path.
+///
+/// `Err`: the new name does not fit.
+pub fn rebased(head: &[u8], rename: impl FnOnce(&str) -> String) -> Result<Option<Vec<u8>>, ()> {
+    let (offset, length) = name_in(head).ok_or(())?;
+    let start = usize::try_from(offset).map_err(drop)?;
+    let old = head.get(start..).and_then(|rest| rest.get(..length as usize)).ok_or(())?;
+    let new = rename(&String::from_utf8_lossy(old));
+    if new.as_bytes() == old {
+        return Ok(None);
+    }
+    // The name ends the first cluster's content, and tables may begin in the second one.
+    let cluster_bits = u32::from_be_bytes(*head.get(20..).and_then(<[u8]>::first_chunk).ok_or(())?);
+    if start + new.len() > head.len().min(1 << cluster_bits.min(21)) || new.len() as u64 > NAME_BYTES_MAX {
+        return Err(());
+    }
+    let mut head = head.to_vec();
+    head[start..][..length as usize].fill(0);
+    head[start..][..new.len()].copy_from_slice(new.as_bytes());
+    head[16..20].copy_from_slice(&(new.len() as u32).to_be_bytes());
+    Ok(Some(head))
 }
 
 /// Whether the header of a qcow2 image names a data file.
@@ -82,6 +110,18 @@ fn is_ordinary_file(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_backing_file_must_fit_into_the_first_cluster() {
+        let mut head =
+            [&b"QFI\xfb\0\0\0\x03"[..], &500_u64.to_be_bytes(), &[0, 0, 0, 4, 0, 0, 0, 9]].concat();
+        head.resize(HEAD_BYTES as usize, 0);
+        head[500..504].copy_from_slice(b"base");
+        assert_eq!(rebased(&head, str::to_owned), Ok(None));
+        assert_eq!(rebased(&head, |_| "x".repeat(13)), Err(()));
+        let new = rebased(&head, |_| "b".to_owned()).expect("it fits").expect("it differs");
+        assert_eq!((name_in(&new), &new[500..504]), (Some((500, 1)), &b"b\0\0\0"[..]));
+    }
 
     #[test]
     fn absolute_and_relative_paths_name_files_of_pools() {

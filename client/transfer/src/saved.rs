@@ -1,8 +1,16 @@
 //! The names of the things that backups save, and the description of a point. Errors and notices use them too.
 
+/// No volume has such a name, because only the files of pools may have a colon.
+pub const GUEST_MARK: &str = "guest:";
+
+/// Returns `web-7` for `guest:web-7`. `guest:` alone is a file system.
+pub fn guest(source: &str) -> Option<&str> {
+    source.strip_prefix(GUEST_MARK).filter(|name| !name.is_empty() && !name.contains('/'))
+}
+
 /// Returns `home` for `home:`. The file of a pool may also end with a colon.
 pub fn file_system(source: &str) -> Option<&str> {
-    source.strip_suffix(':').filter(|name| !name.contains('/'))
+    source.strip_suffix(':').filter(|name| !name.contains(['/', ':']))
 }
 
 /// Returns `photos` for `photos/`.
@@ -15,6 +23,7 @@ pub enum SourceKind {
     Volume,
     FileSystem,
     Bucket,
+    Guest,
 }
 
 impl SourceKind {
@@ -22,6 +31,7 @@ impl SourceKind {
         match (file_system(source), bucket(source)) {
             (Some(_), _) => Self::FileSystem,
             (_, Some(_)) => Self::Bucket,
+            _ if guest(source).is_some() => Self::Guest,
             _ => Self::Volume,
         }
     }
@@ -31,19 +41,24 @@ impl SourceKind {
             Self::Volume => "volume",
             Self::FileSystem => "file system",
             Self::Bucket => "bucket",
+            Self::Guest => "guest",
         }
     }
 }
 
 /// Names a source in a sentence.
 pub fn describe(source: &str) -> String {
-    format!("{} {}", SourceKind::of(source).noun(), file_system(source).or(bucket(source)).unwrap_or(source))
+    format!(
+        "{} {}",
+        SourceKind::of(source).noun(),
+        file_system(source).or(bucket(source)).or(guest(source)).unwrap_or(source)
+    )
 }
 
-/// One saved state of a volume, file system or bucket.
+/// One saved state of a volume, file system, bucket or guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PointInfo {
-    /// That of a file system ends with a colon, and that of a bucket with a slash.
+    /// That of a file system ends with a colon, and that of a bucket with a slash. That of a guest begins with `guest:`.
     pub volume: String,
     pub kind: SourceKind,
     /// All points of one backup have the same.
@@ -65,6 +80,8 @@ pub struct PointInfo {
     pub schedule: Option<String>,
     /// The source that this overlay builds on. That has a point with the same id.
     pub backing: Option<String>,
-    /// Names a file outside the cluster that the guest's disk needs too.
+    /// Names the things outside the cluster that the disk or the guest needs too.
     pub missing: Option<String>,
+    /// Why the disks of this guest are as after a power failure.
+    pub not_frozen: Option<String>,
 }

@@ -14,6 +14,7 @@ fn a_server_can_spawn_each_call() {
         is_send(backup::plan(client, monitor, create.clone()));
         is_send(backup::create(client, monitor, create));
         is_send(backup::restore(client, monitor, backup::RestoreOptions::new("vm", place.clone())));
+        is_send(backup::restore_guest(client, monitor, backup::RestoreOptions::new("vm", place.clone()), ""));
         is_send(backup::list(monitor, &place, None));
         is_send(backup::verify(monitor, &place, None));
         is_send(image::import(client, monitor, file(), import));

@@ -44,11 +44,14 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
         check_level(
             state,
             FeatureLevel::WHOLE_COPIES,
-            "schedules can select pools and prefixes, and keep periods",
+            "schedules can select guests, pools and prefixes, and keep periods",
         )?;
     }
     if let Some(pool) = plan.pools.iter().find(|pool| state.pool_parent(pool).is_none()) {
         return Err(StateError::PoolNotFound { pool: pool.clone() }.into());
+    }
+    for guest in plan.guests.iter().filter(|guest| *guest != BackupPlan::ALL_GUESTS) {
+        state.guests().named(guest)?;
     }
     let phrase = &plan.passphrase;
     if phrase.trim_start_matches('\u{feff}').trim() != phrase || phrase.contains(char::is_control) {
@@ -76,6 +79,9 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
 
 pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer {
     let plan = request.plan.clone().unwrap_or_default();
+    if !plan.guests.is_empty() {
+        context.guests.await_records().await;
+    }
     check(&*context.current().await?, &plan)?;
     commit(context, &plan.name, Step::Set(request)).await
 }

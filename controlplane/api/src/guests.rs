@@ -1,5 +1,6 @@
 //! Answers requests about guests of libvirt, and the volumes that they use (see `xsan_control_guests`).
 
+mod backups;
 mod orders;
 mod shutdown;
 
@@ -34,7 +35,7 @@ handlers! {
     SnapshotGuest => |node, r| take_snapshots(node, r).await;
 }
 
-/// Lists the guests as their hosts describe them. For a silent host, it lists the records.
+/// Lists the guests as their hosts describe them. For a silent host, or one that awaits a definition, it lists the records.
 async fn list(context: &Context) -> proto::ListGuestsReply {
     let (mut all, survey) = tokio::join!(fan_out::guests(context, Duration::MAX), Survey::of_leader(context));
     let (state, choice) = (&survey.state, Choice::new(&survey.state, |node| survey.serves(node)));
@@ -44,7 +45,10 @@ async fn list(context: &Context) -> proto::ListGuestsReply {
             all.guests.iter_mut().find(|one| (&one.name, &one.node) == (&recorded.name, &recorded.node))
         {
             listed.status = recorded.status;
-        } else if guest.node == 0 || all.silent.iter().any(|host| host.node == recorded.node) {
+        } else if guest.node == 0
+            || guest.is_protected() && !guest.is_defined
+            || all.silent.iter().any(|host| host.node == recorded.node)
+        {
             if guest.is_active() {
                 "unknown".clone_into(&mut recorded.state);
             }

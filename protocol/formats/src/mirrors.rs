@@ -217,6 +217,9 @@ impl SiteNode {
 }
 
 impl BackupPlan {
+    /// The entry of `guests` that stands for all.
+    pub const ALL_GUESTS: &str = "all";
+
     pub fn patterns(&self) -> Patterns<'_> {
         Patterns { pools: &self.pools, prefixes: &self.prefixes, all: self.all }
     }
@@ -232,7 +235,7 @@ impl BackupPlan {
 
     /// Whether it has options of feature level `WHOLE_COPIES`.
     pub fn needs_whole_copies(&self) -> bool {
-        !self.patterns().is_empty() || self.calendar().count() > 0
+        !self.patterns().is_empty() || self.calendar().count() > 0 || !self.guests.is_empty()
     }
 }
 

@@ -143,6 +143,12 @@ cluster! {
     /// Takes snapshots of all volumes of a guest on the host of the node that answers.
     SnapshotGuest: Operator changes Once, needs POLICIES "volumes can have snapshots",
         sdk[snapshot_guest(guest: &str, snapshot: &str) -> SnapshotGuestReply];
+    /// Returns the definition and the volumes of a guest, and takes these snapshots. Ask the node on its host.
+    CaptureGuest: Operator changes Once, needs GUESTS "guests can be backed up",
+        sdk[capture_guest(guest: &str, snapshots: &[String]) -> CapturedGuest];
+    /// Tells how guests on the host of the node that answers reach it.
+    DescribeHost: Operator other Read, needs GUESTS "guests can be restored",
+        sdk[describe_host() -> DescribeHostReply];
     /// Returns the record of the guest with this name or UUID.
     GetGuest: Viewer other Read, needs GUESTS "the cluster records guests",
         sdk[get_guest(guest: &str) -> Guest];

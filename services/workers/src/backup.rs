@@ -7,7 +7,7 @@ use xsan_client::{ControlClient, Options};
 use xsan_protocol::proto::{BackupPlan, BackupResult, BackupSchedule};
 use xsan_rpc::Dialer;
 use xsan_transfer::backup::{
-    self, Batch, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection,
+    self, Batch, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection, SourceKind,
 };
 use xsan_transfer::{HttpSettings, Monitor, Notice, Observer, TransferError};
 
@@ -60,7 +60,12 @@ fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
     };
     Batch {
         options,
-        selection: Selection { pools: plan.pools, prefixes: plan.prefixes, all: plan.all },
+        selection: Selection {
+            guests: plan.guests,
+            pools: plan.pools,
+            prefixes: plan.prefixes,
+            all: plan.all,
+        },
         calendar,
         schedule: Some(plan.name),
     }
@@ -81,11 +86,9 @@ fn problem(Outcome { done, unsaved }: &Outcome<Vec<Saved>>) -> String {
         }
     });
     let lacking = done.iter().find_map(|Saved { point, .. }| {
-        Some(format!(
-            "the point of {} lacks {}; move that into the same pool",
-            point.volume,
-            point.missing.as_ref()?
-        ))
+        // The text of a guest has a remedy for each thing.
+        let remedy = if point.kind == SourceKind::Guest { "" } else { "; move that into the same pool" };
+        Some(format!("the point of {} lacks {}{remedy}", point.volume, point.missing.as_ref()?))
     });
     let kept = done.iter().find_map(|one| one.problem.as_ref()).map(describe);
     failed

@@ -13,6 +13,8 @@ use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
 use xsan_tests::guests::libvirt::{Guest, Libvirt};
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "guests/backups.rs"]
+mod backups;
 #[path = "guests/exports.rs"]
 mod exports;
 #[path = "guests/failures.rs"]

@@ -19,10 +19,11 @@ use crate::failure::{Failure, Shown};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Copy the changes since the last backup of each volume, file system or bucket to a repository, while clients use them
+    /// Copy the changes since the last backup of each guest, volume, file system or bucket to a repository, while clients use them
     #[command(
         after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
         xsan-cli backup create --pool xsan-pool --repository /mnt/backups --keep-daily 7 --keep-monthly 12\n  \
+        xsan-cli backup create --guests web-7,db-1 --repository /mnt/backups\n  \
         xsan-cli backup create home: photos/ --repository /mnt/backups\n  \
         xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
         All named volumes are saved at one point in time, and each file system at one of its own.\n\
@@ -34,9 +35,10 @@ pub enum BackupCommand {
     /// List the points of a repository. It needs no cluster
     #[command(after_help = "Example:\n  xsan-cli backup list vm-1 --repository /mnt/backups")]
     List(Selection),
-    /// Make a new volume, file system or bucket from a point, in this cluster or another one
+    /// Make a new guest, volume, file system or bucket from a point, in this cluster or another one
     #[command(after_help = "Examples:\n  xsan-cli backup restore vm-1 --repository /mnt/backups\n  \
-        xsan-cli backup restore vm-1@20261121-043000-7c1e --name vm-1-old --repository /mnt/backups")]
+        xsan-cli backup restore vm-1@20261121-043000-7c1e --name vm-1-old --repository /mnt/backups\n  \
+        xsan-cli backup restore --guest web-7 --name web-7b --repository /mnt/backups")]
     Restore(RestoreOptions),
     /// Read all data of the points, and check it. It needs no cluster.
     /// It exits with 1 if a point cannot be restored, or if the newest one lacks a volume
@@ -81,7 +83,7 @@ impl Place {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct DeleteOptions {
-    /// One point as VOLUME@POINT, or all points of a volume, FILE_SYSTEM: or BUCKET/
+    /// One point as VOLUME@POINT, or all points of a volume, FILE_SYSTEM:, BUCKET/ or guest:NAME
     #[arg(value_name = "VOLUME[@POINT]")]
     source: String,
     #[command(flatten)]
@@ -100,8 +102,12 @@ pub struct DeleteOptions {
 #[derive(Clone, Debug, clap::Args)]
 pub struct Sources {
     /// Names of the volumes, file systems and buckets. NAME: always means a file system, and NAME/ a bucket
-    #[arg(required_unless_present_any = ["pool", "prefix", "all"], value_name = "VOLUME")]
+    #[arg(required_unless_present_any = ["pool", "prefix", "all", "guests"], value_name = "VOLUME")]
     volumes: Vec<String>,
+    /// These guests of libvirt, or all: their definitions and volumes. QEMU's guest agent freezes their file systems
+    #[arg(long, alias = "guest", value_name = "GUEST,…|all", value_delimiter = ',',
+          value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    guests: Vec<String>,
     #[command(flatten)]
     patterns: Patterns,
 }
@@ -121,7 +127,7 @@ pub struct Patterns {
 
 impl From<Patterns> for backup::Selection {
     fn from(given: Patterns) -> Self {
-        Self { pools: given.pool, prefixes: given.prefix, all: given.all }
+        Self { pools: given.pool, prefixes: given.prefix, all: given.all, guests: Vec::new() }
     }
 }
 
@@ -178,7 +184,7 @@ pub struct CreateOptions {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Selection {
-    /// Only the points of this volume, FILE_SYSTEM: or BUCKET/
+    /// Only the points of this volume, FILE_SYSTEM:, BUCKET/ or guest:NAME
     volume: Option<String>,
     #[command(flatten)]
     place: Place,
@@ -188,9 +194,13 @@ pub struct Selection {
 #[command(mut_arg("policy", |arg| arg.help("Policy of the new volume [default: that of the saved volume]")))]
 pub struct RestoreOptions {
     /// The volume, FILE_SYSTEM: or BUCKET/ in the repository, for its newest point, or VOLUME@POINT
-    #[arg(value_name = "VOLUME[@POINT]")]
-    source: String,
-    /// Name of the new volume, file system or bucket [default: that in the repository]
+    #[arg(value_name = "VOLUME[@POINT]", required_unless_present = "guest")]
+    source: Option<String>,
+    /// Restore this guest with its volumes, and define it in the libvirt of this host. It is not started.
+    /// With --name, it is a copy with its own UUID, MAC addresses and volumes
+    #[arg(long, value_name = "GUEST[@POINT]", conflicts_with_all = ["source", "with_rules", "store"])]
+    guest: Option<String>,
+    /// Name of the new guest, volume, file system or bucket [default: that in the repository]
     #[arg(long)]
     name: Option<String>,
     /// Also give a bucket its access policy, ACLs, locks, expiry rules and notifications
@@ -218,7 +228,7 @@ pub async fn run(client: &ControlClient, command: BackupCommand, as_json: bool) 
 }
 
 async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> Result<Shown, Failure> {
-    let Sources { volumes, patterns } = given.sources;
+    let Sources { volumes, guests, patterns } = given.sources;
     let options = backup::CreateOptions {
         volumes,
         place: given.place.open()?,
@@ -229,8 +239,8 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
         new_repository: given.new_repository,
         temporary_directory: std::env::temp_dir(),
     };
-    let batch =
-        backup::Batch { selection: patterns.into(), calendar: given.periods.into(), ..options.into() };
+    let selection = backup::Selection { guests, ..patterns.into() };
+    let batch = backup::Batch { selection, calendar: given.periods.into(), ..options.into() };
     if given.dry_run {
         let Outcome { done, unsaved } = backup::plan_batch(client, &monitor(), batch).await?;
         return with_failures(
@@ -267,9 +277,12 @@ pub(super) fn with_failures(
 }
 
 async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -> Result<String, Failure> {
-    let (volume, point) = given.source.split_once('@').unzip();
+    let is_guest = given.guest.is_some();
+    let source = given.guest.or(given.source).unwrap_or_default();
+    // The name of a guest may have an `@` too.
+    let (volume, point) = if is_guest { source.rsplit_once('@') } else { source.split_once('@') }.unzip();
     let options = backup::RestoreOptions {
-        volume: volume.unwrap_or(&given.source).to_owned(),
+        volume: volume.unwrap_or(&source).to_owned(),
         point: point.map(str::to_owned),
         place: given.place.open()?,
         name: given.name,
@@ -277,6 +290,14 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
         with_rules: given.with_rules,
         store: given.store,
     };
+    if is_guest {
+        // For other users than root, libvirt would start a daemon of their own.
+        let uri = std::env::var("LIBVIRT_DEFAULT_URI").unwrap_or_else(|_| "qemu:///system".to_owned());
+        return Ok(show::restored_guest(
+            &backup::restore_guest(client, &monitor(), options, &uri).await?,
+            as_json,
+        ));
+    }
     Ok(show::restored(&backup::restore(client, &monitor(), options).await?, as_json))
 }
 

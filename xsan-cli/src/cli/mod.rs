@@ -159,7 +159,7 @@ pub enum Command {
         #[command(subcommand)]
         command: snapshot::SnapshotCommand,
     },
-    /// Keep incremental backups of volumes, file systems and buckets in a directory or in S3, and restore them
+    /// Keep incremental backups of guests, volumes, file systems and buckets in a directory or in S3, and restore them
     Backup {
         #[command(subcommand)]
         command: backup::BackupCommand,

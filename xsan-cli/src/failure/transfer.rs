@@ -57,6 +57,8 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
             "restore that point; or add --full once, to save the volume as it is".into()
         }
         BackupError::VolumeExists { .. } => "give the new volume another name with --name".into(),
+        BackupError::InTheWay { .. } => "restore a copy under another name with --name; or remove that first".into(),
+        BackupError::Guest { .. } => "follow the message, then repeat the command".into(),
         BackupError::BucketIncomplete { mark, .. } => {
             format!("repeat that restore with its point and options; or delete the object {mark} to keep the bucket as it is").into()
         }

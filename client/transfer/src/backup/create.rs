@@ -8,7 +8,9 @@
 
 mod batch;
 mod clean;
+mod guests;
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 
@@ -23,7 +25,7 @@ use super::packing::{Passphrase, Seal};
 use super::point::{Catalog, FORMAT, Maker, OwnValues, PartWriter, Point, Ties};
 use super::prune::last_before_loss;
 use super::repository::{Place, Repository};
-use super::selection::Chains;
+use super::selection::Resolved;
 use super::{buckets, files, source};
 use crate::diff::write_changes;
 use crate::error::backup::{BackupError, Damage, Loss};
@@ -123,7 +125,11 @@ struct Run<'a> {
     identity: Identity,
     options: CreateOptions,
     maker: Maker,
-    chains: &'a Chains,
+    resolved: &'a Resolved,
+    /// The points of the templates that the set needs. They have the same id.
+    templates: Vec<Point>,
+    /// The sources of the set, and these templates.
+    members: Vec<String>,
     /// The points before the snapshots were taken.
     earlier: Catalog,
     /// That of the new point.
@@ -134,6 +140,13 @@ struct Run<'a> {
 
 fn entry(status: &SnapshotStatus) -> Volume {
     status.snapshot.clone().unwrap_or_default()
+}
+
+/// The order of expiry. The point of a guest keeps those of its volumes.
+fn guests_first(points: &[Point]) -> Vec<&Point> {
+    let mut points = Vec::from_iter(points);
+    points.sort_by_key(|point| source::guest(&point.volume).is_none());
+    points
 }
 
 fn snapshot_of<'a>(point: &Point, snapshots: &'a [SnapshotStatus]) -> Option<&'a SnapshotStatus> {
@@ -175,7 +188,7 @@ async fn own_values(client: &ControlClient, status: &VolumeStatus) -> Result<Own
 
 impl Run<'_> {
     /// Saves all volumes at one point in time, and each file system at one of its own. Returns them in their order.
-    async fn save(&self) -> Result<Vec<Saved>, TransferError> {
+    async fn save(&self) -> Result<Vec<(Point, Saved)>, TransferError> {
         let (repository, identity, volumes) =
             (self.repository.clone(), self.identity.clone(), &self.options.volumes);
         // A refusal for a later volume would leave points of the first ones, with each repetition.
@@ -183,8 +196,8 @@ impl Run<'_> {
             self.next_points().await?;
         }
         unblocked(move || identity.write(&repository)).await?;
-        let names = Vec::from_iter(volumes.iter().map(|volume| self.snapshot_name(volume)));
-        if let Err(cause) = source::take_snapshots(self.client, &names).await {
+        let mut captured = BTreeMap::new();
+        if let Err(cause) = Box::pin(self.take_snapshots(&mut captured)).await {
             let has_others = volumes.iter().any(|name| SourceKind::of(name) != SourceKind::Volume);
             if has_others || cause.code() == Code::SnapshotUnflushed {
                 for volume in volumes {
@@ -195,7 +208,11 @@ impl Run<'_> {
         }
         let mut saved = Vec::new();
         for volume in volumes {
-            match Box::pin(self.copy(volume)).await {
+            let copied = match captured.remove(volume) {
+                Some(guest) => Box::pin(self.save_guest(volume, guest, &saved)).await,
+                None => Box::pin(self.copy(volume)).await,
+            };
+            match copied {
                 Ok(point) => saved.push(point),
                 Err(cause) => {
                     self.give_up(&saved).await;
@@ -204,10 +221,9 @@ impl Run<'_> {
             }
         }
         let cleanups = self.clean_up(&saved).await;
-        let reports = saved.iter().zip(cleanups).map(|(point, mut cleanup)| Saved {
-            point: PointInfo::of(point),
-            problem: cleanup.problem.take(),
-            deleted: cleanup.into_deletions(),
+        let reports = saved.into_iter().zip(cleanups).map(|(point, mut cleanup)| {
+            let (info, problem) = (PointInfo::of(&point), cleanup.problem.take());
+            (point, Saved { point: info, problem, deleted: cleanup.into_deletions() })
         });
         Ok(reports.collect())
     }
@@ -215,8 +231,7 @@ impl Run<'_> {
     /// Makes the checks of `save`, and returns its decisions.
     async fn foresee(&self) -> Result<Vec<Planned>, TransferError> {
         let (mut catalog, points) = self.next_points().await?;
-        let names = Vec::from_iter(self.options.volumes.iter().map(|volume| self.snapshot_name(volume)));
-        source::check_snapshots(self.client, &names).await?;
+        source::check_snapshots(self.client, &self.snapshot_names()).await?;
         let now_unix_ms = super::now_unix_ms();
         let points = Vec::from_iter(
             points
@@ -225,15 +240,24 @@ impl Run<'_> {
         );
         points.iter().for_each(|point| catalog.assume(point.clone()));
         let mut volumes = Vec::new();
-        for point in points {
-            let deletions = self.plan(&catalog, &point.volume, Some(&point)).await?.into_deletions();
-            volumes.push(Planned { volume: point.volume, base: point.base, deletions });
+        for point in guests_first(&points) {
+            let deletions = self.plan(&catalog, &point.volume, Some(point)).await?.into_deletions();
+            if source::guest(&point.volume).is_some() {
+                catalog.assume_deleted(&point.volume, &deletions.points);
+            }
+            volumes.push(Planned { volume: point.volume.clone(), base: point.base.clone(), deletions });
         }
         Ok(volumes)
     }
 
     fn snapshot_name(&self, volume: &str) -> String {
         self.identity.snapshot_name(volume, &self.id, &self.maker)
+    }
+
+    /// A guest itself has no snapshot.
+    fn snapshot_names(&self) -> Vec<String> {
+        let others = self.options.volumes.iter().filter(|source| source::guest(source).is_none());
+        others.map(|source| self.snapshot_name(source)).collect()
     }
 
     /// Checks that the repository is still there, and reads the points of a volume.
@@ -336,7 +360,11 @@ impl Run<'_> {
         catalog: &'a Catalog,
         snapshots: &'a [SnapshotStatus],
     ) -> Result<(Point, Option<&'a SnapshotStatus>), TransferError> {
-        let status = source::status(self.client, volume).await?;
+        let status = match self.resolved.guests.get(volume) {
+            Some(guest) => guest.like_volume(&self.cluster),
+            None => source::status(self.client, volume).await?,
+        };
+        let chains = &self.resolved.chains;
         if status.volume.as_ref().is_some_and(|entry| entry.has_lost_blocks) {
             return Err(TransferError::BlocksLost { volume: volume.to_owned() });
         }
@@ -377,7 +405,7 @@ impl Run<'_> {
             volume: volume.to_owned(),
             volume_created_unix_ms,
             cluster: Some(self.cluster.clone()),
-            volumes: self.options.volumes.clone(),
+            volumes: self.members.clone(),
             id: self.id.clone(),
             base: base.map(|(point, _)| point.id.clone()),
             // The order of the points decides which are kept, so a clock that went back must not change it.
@@ -394,14 +422,15 @@ impl Run<'_> {
             maker: Some(self.maker.clone()),
             backing: None,
             missing: None,
+            not_frozen: None,
             ties: Ties {
-                is_implicit: self.chains.implicit.contains(volume),
-                needed_by: self.chains.needed_by(volume, &self.options.volumes),
+                is_implicit: chains.implicit.contains(volume),
+                needed_by: chains.needed_by(volume, &self.resolved.sets.concat()),
                 brought: self
                     .options
                     .volumes
                     .iter()
-                    .filter(|one| self.chains.brought.contains(*one))
+                    .filter(|one| chains.brought.contains(*one))
                     .cloned()
                     .collect(),
             },
@@ -416,7 +445,7 @@ impl Run<'_> {
         let own = snapshots.iter().find(|status| entry(status).name == name);
         let own = own.ok_or_else(|| BackupError::SnapshotDeleted { snapshot: name.clone() })?;
         let (point, base) = self.next_point(volume, &catalog, &snapshots).await?;
-        let (backing, missing) = self.chains.needs(self.client, &name, &self.options.volumes).await?;
+        let (backing, missing) = self.resolved.chains.needs(self.client, &name, &self.members).await?;
         if let Some(missing) = &missing {
             self.monitor.warn(format_args!("the point of {volume} lacks {missing}"));
         }
@@ -441,8 +470,20 @@ impl Run<'_> {
             }
             _ => self.copy_changes(point, own, base).await?,
         };
+        let point = self.commit(point).await?;
+        // Another command deletes the snapshot, looks for the point, and then deletes the parts.
+        // So it spares them if the snapshot has outlasted the commit.
+        let snapshots = source::snapshots(self.client, volume).await?;
+        if snapshots.iter().all(|status| entry(status).name != name) {
+            return Err(BackupError::SnapshotDeleted { snapshot: name }.into());
+        }
+        Ok(point)
+    }
+
+    /// Makes a point exist whose parts are written.
+    async fn commit(&self, point: Point) -> Result<Point, TransferError> {
         let (repository, identity) = (self.repository.clone(), self.identity.clone());
-        let point = unblocked(move || {
+        unblocked(move || {
             identity.check(&repository)?;
             // Another command may have deleted the base, or the parts of a command that it took for dead.
             let catalog = Catalog::read(&repository, Some(&point.volume))?;
@@ -455,14 +496,7 @@ impl Run<'_> {
             };
             Err(repository.damaged(damage))
         })
-        .await?;
-        // Another command deletes the snapshot, looks for the point, and then deletes the parts.
-        // So it spares them if the snapshot has outlasted the commit.
-        let snapshots = source::snapshots(self.client, volume).await?;
-        if snapshots.iter().all(|status| entry(status).name != name) {
-            return Err(BackupError::SnapshotDeleted { snapshot: name }.into());
-        }
-        Ok(point)
+        .await
     }
 
     /// Writes the parts of a volume's point.

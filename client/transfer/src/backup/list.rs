@@ -69,7 +69,7 @@ fn read(
         None => Catalog::read(&repository, None)?,
     };
     let is_asked = |point: &&Point| volume.as_ref().is_none_or(|volume| *volume == point.volume);
-    let below = catalog.points.iter().filter(is_asked).flat_map(|point| backing_points(&catalog, point));
+    let below = catalog.points.iter().filter(is_asked).flat_map(|point| needed_points(&catalog, point));
     let below = below.filter_map(|point| catalog.chain(point).ok()).flatten();
     let below = BTreeSet::from_iter(below.map(|point| (&point.volume, &point.id)));
     let is_needed = |point: &&Point| is_asked(point) || below.contains(&(&point.volume, &point.id));
@@ -131,6 +131,10 @@ fn read(
             let is_lost = |base: &&String| !catalog.find(base, &above.id).is_some_and(is_restorable);
             lacks.extend(above.backing.as_ref().filter(is_saved).filter(is_lost).cloned());
         }
+        // So is a guest, unless each of its volumes can.
+        let is_lost = |other: &&Point| !is_restorable(other) && !lacks.contains(&other.volume);
+        let lost = Vec::from_iter(needed_points(&catalog, point).into_iter().filter(is_lost));
+        lacks.extend(lost.into_iter().map(|other| other.volume.clone()));
         PointState { point: PointInfo::of(point), is_restorable: is_restorable(point), lacks }
     };
     let present =
@@ -150,7 +154,11 @@ fn read_with_backing_files(repository: &Repository, volume: &str) -> Result<Cata
     let mut volumes = vec![volume.to_owned()];
     loop {
         let catalog = Catalog::read_volumes(repository, &volumes)?;
-        let bases = catalog.points.iter().filter_map(|point| point.backing.clone());
+        let bases = catalog
+            .points
+            .iter()
+            .flat_map(|point| point.backing.iter().chain(volumes_of_guest(point)))
+            .cloned();
         let new = BTreeSet::from_iter(bases.filter(|base| !volumes.contains(base)));
         if new.is_empty() {
             return Ok(catalog);
@@ -164,6 +172,17 @@ fn backing_points<'a>(catalog: &'a Catalog, point: &'a Point) -> impl Iterator<I
     let below = |point: &&'a Point| catalog.find(point.backing.as_ref()?, &point.id);
     // Files that name each other have no end.
     std::iter::successors(below(&point), below).take(point.volumes.len())
+}
+
+/// Nothing, unless it is the point of a guest.
+fn volumes_of_guest(point: &Point) -> impl Iterator<Item = &String> {
+    point.volumes.iter().filter(|other| source::guest(&point.volume).is_some() && **other != point.volume)
+}
+
+/// The points of the same backup without which this one is useless.
+fn needed_points<'a>(catalog: &'a Catalog, point: &'a Point) -> Vec<&'a Point> {
+    let of_guest = volumes_of_guest(point).filter_map(|volume| catalog.find(volume, &point.id));
+    of_guest.chain(backing_points(catalog, point)).collect()
 }
 
 /// Returns an error for each newest point that lacks a volume or a backing file, unless its backup may still be running.

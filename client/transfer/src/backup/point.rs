@@ -84,9 +84,12 @@ pub struct Point {
     /// The source that this overlay builds on. It is one of `volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backing: Option<String>,
-    /// A file outside the cluster that the guest's disk needs too.
+    /// The things outside the cluster that the disk or the guest needs too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
+    /// Why the disks of this guest are as after a power failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_frozen: Option<String>,
     #[serde(default)]
     pub ties: Ties,
 }
@@ -97,7 +100,7 @@ pub struct Point {
 pub struct Ties {
     /// The command has not asked for this source, so its rule lets only such points expire.
     pub is_implicit: bool,
-    /// It stays as long as one of these overlays has its point.
+    /// It stays as long as one of these overlays or guests has its point.
     pub needed_by: Vec<String>,
     /// The overlays that the set has brought. Their points go with it, because an overlay may exist for one backup only.
     pub brought: Vec<String>,
@@ -443,6 +446,7 @@ impl PointInfo {
             schedule: point.maker.as_ref().and_then(|maker| maker.schedule.clone()),
             backing: point.backing.clone(),
             missing: point.missing.clone(),
+            not_frozen: point.not_frozen.clone(),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::properties::{VolumeProperties, has_policy};
 use crate::saved::{PointInfo, SourceKind};
 use crate::writer::Writer;
 
-const CHANGES_QUEUED: usize = 8;
+pub const CHANGES_QUEUED: usize = 8;
 
 #[derive(Clone)]
 pub struct RestoreOptions {
@@ -75,10 +75,26 @@ pub async fn restore(
     let cluster = client.cluster_status().await?.cluster_id;
     let (chain, lacks) = unblocked(move || find_chain(&own_monitor, &reader, &wanted, &cluster)).await?;
     let point = chain.last().expect("a chain has its point");
-    let mark = mark_reading(monitor, &repository, point).await;
-    let name = match check_unexpired(&repository, point).await {
-        // The future is large, and a caller's debug build copies it on the stack.
-        Ok(()) => Box::pin(restore_chain(client, monitor, &repository, &chain, &options)).await,
+    if let Some(base) = &point.backing {
+        let (volume, id) = (&point.volume, &point.id);
+        monitor.note(format_args!("{volume} is an overlay, so its disk also needs {base}@{id}"));
+    }
+    // The future is large, and a caller's debug build copies it on the stack.
+    let work = Box::pin(restore_chain(client, monitor, &repository, &chain, &options));
+    let name = while_reading(monitor, &repository, point, work).await?;
+    Ok(Restored { name, point: PointInfo::of(point), lacks })
+}
+
+/// Keeps `--keep` from deleting a point during the work.
+pub async fn while_reading<T>(
+    monitor: &Monitor,
+    repository: &Repository,
+    point: &Point,
+    work: impl Future<Output = Result<T, TransferError>>,
+) -> Result<T, TransferError> {
+    let (mark, repository) = (mark_reading(monitor, repository, point).await, repository.clone());
+    let result = match check_unexpired(&repository, point).await {
+        Ok(()) => work.await,
         Err(cause) => Err(cause),
     };
     if let Some(file) = mark
@@ -86,7 +102,7 @@ pub async fn restore(
     {
         monitor.note(format_args!("--keep spares the restored point for a week: {cause}"));
     }
-    Ok(Restored { name: name?, point: PointInfo::of(point), lacks })
+    result
 }
 
 /// `--keep` may have deleted the point just before it got the mark of this restore.
@@ -110,7 +126,12 @@ async fn restore_chain(
     let point = chain.last().expect("a chain has its point");
     let mut name = options.name.as_deref().unwrap_or(&point.volume);
     let kind = SourceKind::of(&point.volume);
-    if (options.with_rules || options.store.is_some()) && kind != SourceKind::Bucket {
+    if let Some(guest) = source::guest(&point.volume) {
+        let problem = format!("restore it with --guest {guest}");
+        return Err(
+            BackupError::Guest { code: Code::InvalidArgument, guest: guest.to_owned(), problem }.into()
+        );
+    } else if (options.with_rules || options.store.is_some()) && kind != SourceKind::Bucket {
         return Err(BackupError::OnlyForBuckets { volume: point.volume.clone() }.into());
     } else if kind != SourceKind::Volume {
         name = source::file_system(name).or(source::bucket(name)).unwrap_or(name);
@@ -127,11 +148,23 @@ async fn restore_chain(
             files::restore(client, monitor, repository, chain, name, &policy).await?;
         }
     } else {
-        let progress = &monitor.meter(Stage::Restore);
-        let job = begin(client, monitor, options, point, name, progress).await?;
-        job.run(fill(&job, repository, chain, progress)).await?;
+        restore_volume(client, monitor, repository, chain, options, (name, None)).await?;
     }
     Ok(name.to_owned())
+}
+
+/// Makes the volume `name`. `head` replaces its first bytes.
+pub async fn restore_volume(
+    client: &ControlClient,
+    monitor: &Monitor,
+    repository: &Repository,
+    chain: &[Point],
+    options: &RestoreOptions,
+    (name, head): (&str, Option<Vec<u8>>),
+) -> Result<(), TransferError> {
+    let (point, progress) = (chain.last().expect("a chain has its point"), &monitor.meter(Stage::Restore));
+    let job = begin(client, monitor, options, point, name, progress).await?;
+    job.run(fill(&job, repository, chain, head, progress)).await
 }
 
 /// Begins the task, which creates the volume `name`.
@@ -177,6 +210,7 @@ async fn fill(
     job: &Job<'_>,
     repository: &Repository,
     chain: &[Point],
+    head: Option<Vec<u8>>,
     progress: &Meter,
 ) -> Result<(), TransferError> {
     job.begin_writing().await?;
@@ -189,6 +223,11 @@ async fn fill(
         };
         let applied = apply(job.monitor, repository, point, &disk, report).await;
         marking(job.monitor, repository, point, applied)?;
+    }
+    if let Some(data) = head {
+        let mut writer = Writer::new(job.monitor, &disk);
+        writer.add(Change::Data { offset: 0, data }).await?;
+        writer.finish().await?;
     }
     disk.close().await;
     Ok(())
@@ -208,7 +247,7 @@ async fn mark_reading(monitor: &Monitor, repository: &Repository, point: &Point)
 /// Returns the given policy, or else that of the saved volume.
 ///
 /// It must exist. Otherwise the volume would get the values of `default`, and might lose its encryption.
-async fn choose_policy(
+pub async fn choose_policy(
     client: &ControlClient,
     point: &Point,
     given: Option<&String>,
@@ -225,7 +264,7 @@ async fn choose_policy(
 }
 
 /// Returns the points to apply, and the volumes that the last one lacks.
-fn find_chain(
+pub fn find_chain(
     monitor: &Monitor,
     repository: &Repository,
     options: &RestoreOptions,
@@ -252,10 +291,6 @@ fn find_chain(
                     monitor.warn(format_args!(
                         "{volume} has lost data before point {id}; the last point before that was {volume}@{before}"
                     ));
-                }
-                if let Some(base) = &point.backing {
-                    let id = &point.id;
-                    monitor.note(format_args!("{volume} is an overlay, so its disk also needs {base}@{id}"));
                 }
                 if let Some(missing) = &point.missing {
                     monitor.warn(format_args!("{} lacks {missing}", point.name()));

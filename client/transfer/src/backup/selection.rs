@@ -4,8 +4,10 @@
 //! running guest writes. A set fails as a whole, and stops no other.
 //!
 //! Invariant: a selected file brings its backing files, and the overlays on top of it. A point names what it still lacks.
+//! A selected guest brings its disks and their backing files, but no other overlay of those.
 
 mod chains;
+mod guests;
 
 use std::collections::BTreeMap;
 
@@ -14,6 +16,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Hold, HoldMode, VolumeStatus};
 use xsan_protocol::selection::Patterns;
 
+use super::guests::Selected;
 use super::source;
 use crate::error::TransferError;
 use crate::error::backup::BackupError;
@@ -29,6 +32,8 @@ pub struct Selection {
     /// All volumes, file systems and buckets whose names begin with one of these.
     pub prefixes: Vec<String>,
     pub all: bool,
+    /// The names or UUIDs of whole guests. `all` stands for each one that has a volume.
+    pub guests: Vec<String>,
 }
 
 impl Selection {
@@ -46,11 +51,13 @@ pub struct Unsaved {
 
 #[derive(Debug, Default)]
 pub struct Resolved {
-    /// The first one has the named sources, in their order.
+    /// The named sources begin their set, in their order. A guest follows its volumes, and its set follows its templates.
     pub sets: Vec<Vec<String>>,
     pub named: Vec<String>,
     pub chains: Chains,
     pub unsaved: Vec<Unsaved>,
+    /// By the names of their sources.
+    pub guests: BTreeMap<String, Selected>,
 }
 
 /// Sources in the order of their arrival, joined into sets.
@@ -155,7 +162,7 @@ pub async fn resolve(
         }
         found.named.push(name);
     }
-    if !needs_list && parents.is_empty() && selection.patterns().is_empty() {
+    if !needs_list && parents.is_empty() && selection.patterns().is_empty() && selection.guests.is_empty() {
         found.sets.extend(Some(found.named.clone()).filter(|named| !named.is_empty()));
         return Ok(found);
     }
@@ -163,9 +170,13 @@ pub async fn resolve(
     let volumes = listed.filter_map(|status| Some((status.volume.as_ref()?.name.clone(), status))).collect();
     let mut resolver = Resolver { client, monitor, volumes, sets: Sets::default(), found };
     resolver.select(selection, &parents).await?;
-    resolver.follow_chains().await;
+    let disks = resolver.find_guests(&selection.guests).await?;
+    resolver.follow_chains(disks).await;
     resolver.join_disks();
-    Ok(Resolved { sets: resolver.sets.into_lists(), ..resolver.found })
+    let (mut sets, found) = (resolver.sets.into_lists(), resolver.found);
+    sets.iter_mut().for_each(|set| set.sort_by_key(|source| found.guests.contains_key(source)));
+    sets.sort_by_cached_key(|set| !found.chains.templates_below(set).is_empty());
+    Ok(Resolved { sets, ..found })
 }
 
 impl Resolver<'_> {

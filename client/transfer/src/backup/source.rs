@@ -16,7 +16,7 @@ use crate::error::{About, TransferError};
 use crate::exact::is_upgraded;
 use crate::monitor::Monitor;
 use crate::saved::SourceKind;
-pub use crate::saved::{bucket, describe, file_system};
+pub use crate::saved::{bucket, describe, file_system, guest};
 
 /// Returns the bucket and the mark for `BUCKET/@MARK`.
 pub fn bucket_mark(snapshot: &str) -> Option<(&str, &str)> {
@@ -139,7 +139,9 @@ pub fn like_volumes(snapshots: Vec<FileSnapshot>) -> impl Iterator<Item = Snapsh
 }
 
 pub async fn snapshots(client: &ControlClient, source: &str) -> Result<Vec<SnapshotStatus>, TransferError> {
-    if let Some(name) = bucket(source) {
+    if guest(source).is_some() {
+        return Ok(Vec::new());
+    } else if let Some(name) = bucket(source) {
         let like_snapshot = |BackupMark { name, created_unix_ms }| SnapshotStatus {
             snapshot: Some(Volume { name: format!("{source}@{name}"), created_unix_ms, ..Volume::default() }),
             content_id: created_unix_ms,
@@ -178,7 +180,7 @@ pub async fn snapshots_of_backups(client: &ControlClient) -> Result<Vec<Snapshot
     Ok(all)
 }
 
-fn of_volumes(snapshots: &[String]) -> Vec<String> {
+pub fn of_volumes(snapshots: &[String]) -> Vec<String> {
     snapshots
         .iter()
         .filter(|name| file_snapshot(name).is_none() && bucket_mark(name).is_none())

@@ -43,7 +43,14 @@ pub enum BackupError {
     KeyRestless { name: String, key: String },
     #[error("libvirt pool {pool}: it does not exist; xsan-cli libvirt list-pools shows the pools")]
     PoolMissing { pool: String },
-    #[error("selection: it has no volume, file system or bucket")]
+    #[error("guest {guest}: {problem}")]
+    Guest { code: Code, guest: String, problem: String },
+    /// `what` is a guest or a volume that has a name or the UUID that the restore needs.
+    #[error("guest {guest}: {what} exists, and a restore replaces nothing")]
+    InTheWay { guest: String, what: String },
+    #[error("volume {volume}: it has got no point, and the disks on top of it need one")]
+    TemplateUnsaved { volume: String },
+    #[error("selection: it has no volume, file system, bucket or guest")]
     NothingSelected,
     #[error("policy {policy}: it does not exist")]
     PolicyMissing { policy: String },
@@ -59,6 +66,9 @@ impl BackupError {
             | Self::OnlyForBuckets { .. }
             | Self::PolicyNamesBucket { .. }
             | Self::RepositoryInside { .. } => Code::InvalidArgument,
+            Self::Guest { code, .. } => *code,
+            Self::InTheWay { .. } => Code::AlreadyExists,
+            Self::TemplateUnsaved { .. } => Code::PointPartial,
             Self::KeyRestless { .. } => Code::Busy,
             Self::KeysWritten { .. } => Code::ConditionFailed,
             Self::PoolMissing { .. }
@@ -80,7 +90,8 @@ impl BackupError {
             Self::NothingSelected => "selection".to_owned(),
             Self::SnapshotDeleted { snapshot } => format!("snapshot {snapshot}"),
             Self::LostData { volume, .. } | Self::OnlyForBuckets { volume } => describe(volume),
-            Self::VolumeExists { volume } => format!("volume {volume}"),
+            Self::VolumeExists { volume } | Self::TemplateUnsaved { volume } => format!("volume {volume}"),
+            Self::Guest { guest, .. } | Self::InTheWay { guest, .. } => format!("guest {guest}"),
             Self::FileSystemExists { name } | Self::FileSystemIncomplete { name, .. } => {
                 format!("file system {name}")
             }

@@ -61,7 +61,7 @@ async fn commit(context: &Context, guest: &GuestRecord, node: NodeId, step: Step
 }
 
 /// The record with everything that this host's libvirt has done before the call.
-async fn current(context: &Context, name: &str) -> Result<GuestRecord, ApiError> {
+pub(super) async fn current(context: &Context, name: &str) -> Result<GuestRecord, ApiError> {
     context.guests.await_records().await;
     context.catch_up().await?;
     find(context, name).await

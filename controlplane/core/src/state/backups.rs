@@ -93,6 +93,9 @@ impl ClusterState {
         if self.feature_level() < FeatureLevel::WHOLE_COPIES || self.catalog.backups.is_empty() {
             return;
         }
+        if let Command::ChangeGuest(change) = command {
+            self.follow_guest(before, &change.uuid, touched);
+        }
         // A mirror keeps a deleted file under another name.
         let deletes = matches!(command, Command::DeleteVolume(_));
         // An empty name stands for a deletion.
@@ -143,6 +146,20 @@ impl ClusterState {
         }
     }
 
+    /// Lets the schedules follow a guest that was renamed. One that is undefined stays, because it may return.
+    fn follow_guest(&mut self, before: &Self, uuid: &str, touched: &mut Touched) {
+        let names = before.guests.get(uuid).zip(self.guests.get(uuid));
+        let Some((old, new)) = names.map(|(old, new)| (old.name(), new.name())) else { return };
+        if old == new || old == BackupPlan::ALL_GUESTS || before.guests.named(old).is_err() {
+            return;
+        }
+        let new = if new == BackupPlan::ALL_GUESTS { uuid } else { new }.to_owned();
+        let plans = self.change_catalog(touched).backups.iter_mut().filter_map(|one| one.plan.as_mut());
+        for name in plans.flat_map(|plan| &mut plan.guests).filter(|name| *name == old) {
+            name.clone_from(&new);
+        }
+    }
+
     /// The sources that have taken a former name of a schedule's member. It does not save them.
     pub fn unsaved_namesakes<'a>(&'a self, schedule: &'a BackupSchedule) -> impl Iterator<Item = &'a str> {
         let is_saved = |name| schedule.plan.as_ref().is_some_and(|plan| plan.covers(name));
@@ -158,7 +175,9 @@ impl ClusterState {
         let is_bucket = plan.repository.contains("://");
         let problem = match () {
             () if prost::Message::encoded_len(plan) > PLAN_BYTES_MAX => "its options are too long",
-            () if plan.volumes.is_empty() && plan.patterns().is_empty() => "it names nothing to save",
+            () if plan.volumes.is_empty() && plan.guests.is_empty() && plan.patterns().is_empty() => {
+                "it names nothing to save"
+            }
             () if plan.prefixes.iter().any(String::is_empty) => {
                 "a prefix is empty; give --all to save everything"
             }

@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 use xsan_common::config::size::{Amount, Size};
 use xsan_protocol::error::Code;
-use xsan_transfer::backup::{Listing, Plan, Planned, PointInfo, PointState, Restored, Saved, SourceKind};
+use xsan_transfer::backup::{
+    Listing, Plan, Planned, PointInfo, PointState, Restored, RestoredGuest, RestoredImage, Saved, SourceKind,
+};
 
 use crate::text::{Number, Text, count, table, time};
 
@@ -13,6 +15,7 @@ fn view(point: &PointInfo) -> Value {
         "size_bytes": point.size_bytes, "stored_bytes": point.stored_bytes, "cluster": point.cluster,
         "volume_created_unix_ms": point.volume_created_unix_ms, "is_encrypted": point.is_encrypted,
         "schedule": point.schedule, "backing": point.backing, "missing": point.missing,
+        "not_frozen": point.not_frozen,
     })
 }
 
@@ -40,7 +43,11 @@ pub fn summary(point: &PointInfo) -> String {
         "{}@{} has {}, {}{needs}",
         point.volume,
         point.id,
-        kind(point.base.as_deref()),
+        if point.kind == SourceKind::Guest {
+            "its definition".to_owned()
+        } else {
+            kind(point.base.as_deref())
+        },
         Amount(point.stored_bytes)
     )
 }
@@ -102,6 +109,30 @@ pub fn restored(Restored { name, point, lacks }: &Restored, as_json: bool) -> St
     format!("{noun} {name} ({size}) has the content of {origin}, from {}", time(point.created_unix_ms))
 }
 
+pub fn restored_guest(
+    RestoredGuest { name, uuid, node, point, images }: &RestoredGuest,
+    as_json: bool,
+) -> String {
+    let origin = format!("{}@{}", point.volume, point.id);
+    if as_json {
+        let view = |one: &RestoredImage| json!({ "volume": one.volume, "saved_as": one.saved_as, "is_new": one.is_new });
+        let fields = json!({
+            "vm": name, "uuid": uuid, "node": node, "restored": origin, "missing": point.missing,
+            "not_frozen": point.not_frozen, "volumes": Value::from_iter(images.iter().map(view)),
+        });
+        return format!("{fields:#}");
+    }
+    let line = |RestoredImage { volume, saved_as, is_new }: &RestoredImage| {
+        format!("volume {volume} {} the content of {saved_as}\n", if *is_new { "has" } else { "already had" })
+    };
+    let lacks = point.missing.as_ref().map(|missing| format!(", but lacks {missing}")).unwrap_or_default();
+    format!(
+        "{}guest {name} is defined at {node} as in {origin}, from {}{lacks}\nIt is shut off, and not protected.",
+        String::from_iter(images.iter().map(line)),
+        time(point.created_unix_ms)
+    )
+}
+
 pub fn listing_json(listing: &Listing) -> String {
     let points = listing.points.iter().map(|state| {
         let mut view = view(&state.point);
@@ -144,10 +175,12 @@ fn points(states: &[PointState], is_verified: bool) -> String {
             (true, true) => "verified".to_owned(),
             (true, false) => "complete".to_owned(),
         };
+        let state = if point.not_frozen.is_some() { state + ", not frozen" } else { state };
+        let kind = if point.base.is_some() { "changes" } else { "full" };
         let mut row = vec![
             format!("{}@{}", point.volume, point.id),
             time(point.created_unix_ms),
-            if point.base.is_some() { "changes" } else { "full" }.to_owned(),
+            if point.kind == SourceKind::Guest { "guest" } else { kind }.to_owned(),
             Amount(point.size_bytes).to_string(),
             Amount(point.stored_bytes).to_string(),
             if point.before_losses.is_empty() { state } else { state + ", after a loss" },

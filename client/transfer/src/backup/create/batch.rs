@@ -9,7 +9,7 @@ use xsan_protocol::grpc::Boxed;
 use super::{CreateOptions, Plan, Run, Saved, entry};
 use crate::backup::Calendar;
 use crate::backup::identity::{Identity, new_point_id};
-use crate::backup::point::{Catalog, Maker, sealed_throughout};
+use crate::backup::point::{Catalog, Maker, Point, sealed_throughout};
 use crate::backup::repository::Repository;
 use crate::backup::selection::{Resolved, Selection, Unsaved, is_missing, resolve};
 use crate::backup::source;
@@ -83,7 +83,12 @@ pub fn create_batch<'a>(
             match async { job.run(&set, false).await?.save().await }.await {
                 Ok(saved) => {
                     job.identity.is_written = true;
-                    done.extend(saved);
+                    for (point, saved) in saved {
+                        job.templates.extend(
+                            Some(point).filter(|one| job.resolved.chains.templates.contains(&one.volume)),
+                        );
+                        done.push(saved);
+                    }
                 }
                 Err(cause) => job.on_failure(set, cause)?,
             }
@@ -133,6 +138,10 @@ struct Prepared<'a> {
     cluster: String,
     repository: Repository,
     identity: Identity,
+    /// The id of all points, if sets build on each other.
+    common_id: Option<String>,
+    /// The new points of templates.
+    templates: Vec<Point>,
 }
 
 impl<'a> Prepared<'a> {
@@ -150,7 +159,7 @@ impl<'a> Prepared<'a> {
         let (place, monitor_copy) = (batch.options.place.clone(), monitor.clone());
         let repository = unblocked(move || Repository::open(&monitor_copy, &place)).await?;
         let (sources, mut volumes, mut snapshots) = (resolved.sets.concat(), Vec::new(), Vec::new());
-        for source in &sources {
+        for source in sources.iter().filter(|source| !resolved.guests.contains_key(*source)) {
             let found = async {
                 Ok::<_, TransferError>((
                     source::snapshots(client, source).await?,
@@ -188,12 +197,30 @@ impl<'a> Prepared<'a> {
             Ok::<_, TransferError>(identity)
         })
         .await?;
-        Ok(Self { client, monitor, batch, resolved, cluster, repository, identity })
+        let common_id = (!resolved.chains.templates.is_empty()).then(new_point_id);
+        Ok(Self {
+            client,
+            monitor,
+            batch,
+            resolved,
+            cluster,
+            repository,
+            identity,
+            common_id,
+            templates: Vec::new(),
+        })
     }
 
     async fn run(&self, set: &[String], is_dry: bool) -> Result<Run<'_>, TransferError> {
         let Batch { options, calendar, schedule, .. } = &self.batch;
         let (repository, volumes) = (self.repository.clone(), set.to_vec());
+        let below = self.resolved.chains.templates_below(set);
+        let templates =
+            Vec::from_iter(self.templates.iter().filter(|point| below.contains(&point.volume)).cloned());
+        let is_unsaved = |volume: &&String| !is_dry && templates.iter().all(|point| point.volume != **volume);
+        if let Some(volume) = below.iter().find(is_unsaved) {
+            return Err(BackupError::TemplateUnsaved { volume: volume.clone() }.into());
+        }
         Ok(Run {
             client: self.client,
             monitor: self.monitor,
@@ -202,9 +229,11 @@ impl<'a> Prepared<'a> {
             identity: self.identity.clone(),
             options: CreateOptions { volumes: set.to_vec(), ..options.clone() },
             maker: Maker { schedule: schedule.clone(), keep: options.keep, calendar: *calendar },
-            chains: &self.resolved.chains,
+            resolved: &self.resolved,
+            templates,
+            members: [set, &below].concat(),
             earlier: unblocked(move || Catalog::read_volumes(&repository, &volumes)).await?,
-            id: new_point_id(),
+            id: self.common_id.clone().unwrap_or_else(new_point_id),
             is_dry,
         })
     }

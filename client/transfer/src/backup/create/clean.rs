@@ -5,13 +5,15 @@
 //! - The parts of an unfinished point are deleted only after its snapshot. A command that loses its snapshot fails.
 //! - The snapshots of another maker stay for `MAKER_IDLE_MS_MAX`. So the backups of two makers can overlap.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
+use std::time::Duration;
 
+use time::UtcDateTime;
 use xsan_protocol::error::Code;
 
-use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry};
-use crate::backup::identity::SnapshotName;
+use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry, guests_first};
+use crate::backup::identity::{SnapshotName, point_id_at};
 use crate::backup::point::{Catalog, Maker, Point, delete_versions, exists};
 use crate::backup::prune::{Rule, Surplus, is_still_surplus, surplus};
 use crate::backup::repository::Repository;
@@ -77,6 +79,11 @@ impl Run<'_> {
         let taken_ms = |index: usize| entry(&snapshots[index]).created_unix_ms;
         let now_ms = own.map_or_else(now_unix_ms, taken_ms);
         let mut plan = Cleanup { unfinished: catalog.unfinished(volume), ..Cleanup::default() };
+        if source::guest(volume).is_some() {
+            // No snapshot shows whether its backup still runs. The part is small, so it can stay for long.
+            let oldest = point_id_at(UtcDateTime::now() - Duration::from_millis(MAKER_IDLE_MS_MAX));
+            plan.unfinished.retain(|id| *id < oldest);
+        }
         for (index, name) in names.iter().enumerate() {
             let Some(taken) = SnapshotName::parse(name) else { continue };
             let is_needless = plan.unfinished.contains(taken.point)
@@ -144,27 +151,33 @@ impl Run<'_> {
 
     /// Cleans up for each volume that has a new point. Returns the deletions in the same order.
     pub(super) async fn clean_up(&self, saved: &[Point]) -> Vec<Cleanup> {
-        let mut all = Vec::new();
+        let mut done = BTreeMap::new();
         let cleaned = async {
-            let catalog = self.catalog_of_all().await?;
+            let mut catalog = self.catalog_of_all().await?;
             // Another command may have deleted a point or its base meanwhile.
             let is_whole = |volume: &String| {
                 catalog.find(volume, &self.id).is_some_and(|point| catalog.whole_chain(point).is_some())
             };
             let is_complete = self.options.volumes.iter().all(is_whole);
-            for point in saved {
+            for point in guests_first(saved) {
                 let plan = self.plan(&catalog, &point.volume, is_complete.then_some(point)).await?;
-                all.push(self.delete(&point.volume, plan).await);
+                let cleanup = self.delete(&point.volume, plan).await;
+                if source::guest(&point.volume).is_some() {
+                    catalog.assume_deleted(&point.volume, &cleanup.surplus.points);
+                }
+                done.insert(&point.volume, cleanup);
             }
             Ok::<(), TransferError>(())
         };
-        if let Err(cause) = cleaned.await {
-            all.push(Cleanup { problem: Some(cause), ..Cleanup::default() });
-        }
+        let mut problem = cleaned.await.err();
+        let mut cleanup_of = |point: &Point| {
+            done.remove(&point.volume)
+                .unwrap_or_else(|| Cleanup { problem: problem.take(), ..Cleanup::default() })
+        };
+        let all = Vec::from_iter(saved.iter().map(&mut cleanup_of));
         for problem in all.iter().filter_map(|cleanup| cleanup.problem.as_ref()) {
             self.monitor.notify(Notice::SpaceNotFreed(problem));
         }
-        all.resize_with(saved.len(), Cleanup::default);
         all
     }
 
@@ -219,7 +232,7 @@ impl Run<'_> {
 
     /// Deletes the new snapshot and parts after a failure. If that fails too, the next backup does it.
     pub(super) async fn abandon(&self, volume: &str) {
-        let name = self.snapshot_name(volume);
+        let (name, has_snapshot) = (self.snapshot_name(volume), source::guest(volume).is_none());
         let (repository, volume, id) = (self.repository.clone(), volume.to_owned(), self.id.clone());
         let _ = unblocked(move || {
             let catalog = Catalog::read(&repository, Some(&volume))?;
@@ -230,7 +243,9 @@ impl Run<'_> {
             delete_versions(&repository, &volume, |deleted| deleted == id)
         })
         .await;
-        self.delete_snapshot(&name).await;
+        if has_snapshot {
+            self.delete_snapshot(&name).await;
+        }
     }
 
     /// Returns whether it was deleted.

@@ -33,14 +33,15 @@ impl Catalog {
         Self::of_files(repository, repository.list(Some(&folder(volume)))?, Some(self))
     }
 
-    /// Reads the points of `volumes`, and the names of the files of all volumes that were saved with them.
+    /// Reads the points of `volumes`, and the names of the files of all volumes that were saved with them, or need them.
     pub fn read_volumes(repository: &Repository, volumes: &[String]) -> Result<Self, TransferError> {
         let list = |volumes: BTreeSet<&String>| {
             let lists = volumes.into_iter().map(|volume| repository.list(Some(&folder(volume))));
             lists.collect::<Result<Vec<_>, _>>().map(|lists| lists.concat())
         };
         let mut catalog = Self::of_files(repository, list(volumes.iter().collect())?, None)?;
-        let companions = catalog.points.iter().flat_map(|point| &point.volumes);
+        let companions =
+            catalog.points.iter().flat_map(|point| point.volumes.iter().chain(&point.ties.needed_by));
         let companions = BTreeSet::from_iter(companions.filter(|other| !volumes.contains(other)).cloned());
         catalog.files.extend(list(companions.iter().collect())?);
         for volume in &companions {
@@ -89,6 +90,13 @@ impl Catalog {
         self.files.insert(point.file(), None);
         self.by_file.insert(point.file(), self.points.len());
         self.points.push(point);
+    }
+
+    /// Lets `has` deny these points, which were deleted since the listing, or would be.
+    pub fn assume_deleted(&mut self, volume: &str, ids: &[String]) {
+        for id in ids {
+            self.files.remove(&(stem(volume, id) + ENDING));
+        }
     }
 
     /// Stand-ins for the damaged points in the catalog of one volume. They have only their names.

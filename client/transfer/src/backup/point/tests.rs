@@ -27,6 +27,7 @@ pub fn point(volume: &str, id: &str, volume_created_unix_ms: u64) -> Point {
         maker: None,
         backing: None,
         missing: None,
+        not_frozen: None,
         ties: Ties::default(),
     }
 }

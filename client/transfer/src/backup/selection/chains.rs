@@ -3,6 +3,9 @@
 //! libvirt knows the chain of a running guest, whose file no other client can open. Without libvirt, the guest's holds stand
 //! for it. Other files show their headers. Afterwards, the header in each snapshot decides whether its point is whole.
 //!
+//! A *template* is a volume that a selected guest and another one only read. It has a set of its own, which comes first.
+//! So it is saved once, and each of its guests is frozen alone, and fails alone.
+//!
 //! Invariant: a guest can write any header to a raw disk. So only a known overlay leads into another pool.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +13,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use xsan_client::{ControlClient, OpenVolume};
-use xsan_protocol::proto::HoldMode;
+use xsan_protocol::proto::{CapturedGuest, HoldMode};
 
 use super::{Resolver, holds, is_closed, is_written};
 use crate::error::TransferError;
-use crate::overlay::{Need, find_in_pools, need_of};
+use crate::overlay::{DATA_FILE, Need, find_in_pools, need_of};
 
 const HEADERS_AT_ONCE: usize = 8;
 /// A file that does not answer must not delay the others for long.
@@ -22,7 +25,7 @@ const HEADER_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
 pub struct Chains {
-    /// The sources that each overlay builds on.
+    /// The sources that each overlay or guest builds on.
     bases: BTreeMap<String, BTreeSet<String>>,
     /// Whether libvirt has a file as a raw disk.
     is_raw: BTreeMap<String, bool>,
@@ -32,6 +35,9 @@ pub struct Chains {
     pub implicit: BTreeSet<String>,
     /// Those of them that are overlays on top of it.
     pub brought: BTreeSet<String>,
+    /// The names of the guests that have each volume.
+    users: BTreeMap<String, BTreeSet<String>>,
+    pub templates: BTreeSet<String>,
 }
 
 /// The source that a file builds on, and the part of its disk that its set lacks.
@@ -47,7 +53,7 @@ async fn read_need(
     disk.close().await;
     let path = match need? {
         None => return Ok(None),
-        Some(Need::DataFile) => return Ok(Some(("its data file".to_owned(), None))),
+        Some(Need::DataFile) => return Ok(Some((DATA_FILE.to_owned(), None))),
         Some(Need::Backing(path)) => path,
     };
     Ok(Some((format!("its backing file {}", path.escape_debug()), find_in_pools(name, &path).await)))
@@ -68,10 +74,31 @@ impl Chains {
         !self.is_raw.get(source).copied().unwrap_or_else(|| is_disk_of_proxmox(file))
     }
 
-    /// The overlays whose points need that of a source, without those that it has brought.
-    pub fn needed_by(&self, source: &str, set: &[String]) -> Vec<String> {
+    /// All volumes that these sources build on.
+    pub fn below<'a>(&'a self, sources: &'a [String]) -> Vec<String> {
+        let (mut all, mut index) = (Vec::from_iter(sources), 0);
+        while let Some(source) = all.get(index) {
+            let bases = self.bases.get(*source).into_iter().flatten();
+            all.extend(Vec::from_iter(bases.filter(|base| !all.contains(base))));
+            index += 1;
+        }
+        all.drain(sources.len()..).cloned().collect()
+    }
+
+    /// The volumes of earlier sets that a set needs.
+    pub fn templates_below(&self, set: &[String]) -> Vec<String> {
+        self.below(set).into_iter().filter(|volume| self.templates.contains(volume)).collect()
+    }
+
+    /// Whether several guests have a volume.
+    pub fn is_shared(&self, volume: &str) -> bool {
+        self.users.get(volume).is_some_and(|guests| guests.len() > 1)
+    }
+
+    /// The overlays and guests whose points need that of a source, without those that it has brought.
+    pub fn needed_by(&self, source: &str, all: &[String]) -> Vec<String> {
         let needs = |other: &&String| self.bases.get(*other).is_some_and(|bases| bases.contains(source));
-        set.iter().filter(needs).filter(|other| !self.brought.contains(*other)).cloned().collect()
+        all.iter().filter(needs).filter(|other| !self.brought.contains(*other)).cloned().collect()
     }
 
     /// Checks the snapshot of a source, and those of its backing files, against its set.
@@ -111,6 +138,9 @@ impl Resolver<'_> {
         for (guest, disk) in guests.iter().flat_map(|guest| guest.disks.iter().map(move |disk| (guest, disk)))
         {
             chains.is_raw.insert(disk.volume.clone(), disk.format == "raw");
+            for volume in disk.backing.iter().chain([&disk.volume]) {
+                chains.users.entry(volume.clone()).or_default().insert(guest.name.clone());
+            }
             for (above, base) in std::iter::once(&disk.volume).chain(&disk.backing).zip(&disk.backing) {
                 if above.is_empty() {
                     chains.outside.insert(
@@ -171,16 +201,43 @@ impl Resolver<'_> {
         }
     }
 
-    /// Adds the overlays of the selected sources, and then the backing files of all. Other overlays of those stay out.
-    pub(super) async fn follow_chains(&mut self) {
+    /// Follows the images of the selected guests to the ends of their chains.
+    async fn find_templates(&mut self, guests: &[(String, CapturedGuest)], read: &mut BTreeSet<String>) {
+        let mut written = BTreeSet::new();
+        for (source, guest) in guests {
+            let source = std::slice::from_ref(source);
+            let images = guest.images.iter().map(|image| image.volume.clone());
+            self.found.chains.bases.insert(source[0].clone(), images.collect());
+            written.extend(guest.images.iter().filter(|image| image.is_written).map(|image| &image.volume));
+            while !self.found.chains.below(source).iter().all(|volume| read.contains(volume)) {
+                self.read_headers(self.found.chains.below(source), read).await;
+            }
+            for volume in self.found.chains.below(source) {
+                self.found.chains.users.entry(volume).or_default().insert(guest.name.clone());
+            }
+        }
+        let chains = &mut self.found.chains;
+        let mut all = chains.below(&Vec::from_iter(guests.iter().map(|(source, _)| source.clone())));
+        all.retain(|volume| {
+            chains.is_shared(volume)
+                && !written.contains(volume)
+                && self.volumes.get(volume).is_some_and(|status| !is_written(status))
+        });
+        chains.templates.extend(all);
+    }
+
+    /// Adds the overlays of the selected sources, then the guests, and then the backing files of all.
+    /// Other overlays of those stay out.
+    pub(super) async fn follow_chains(&mut self, guests: Vec<(String, CapturedGuest)>) {
         let (mut next, mut read) = (self.sets.sources(), BTreeSet::new());
         next.retain(|name| {
             self.volumes.contains_key(name) && (name.contains('/') || self.is_only_read(name))
         });
-        if next.is_empty() {
+        if next.is_empty() && guests.is_empty() {
             return;
         }
         self.ask_guests().await;
+        self.find_templates(&guests, &mut read).await;
         // A file that a guest writes has no overlay.
         if next.iter().any(|name| !is_written(&self.volumes[name])) {
             self.read_headers(self.volumes.keys().cloned().collect(), &mut read).await;
@@ -199,6 +256,9 @@ impl Resolver<'_> {
                 }
             }
         }
+        for (source, guest) in guests {
+            self.add_guest(source, guest);
+        }
         next = self.sets.sources();
         while !next.is_empty() {
             self.read_headers(next.clone(), &mut read).await;
@@ -212,12 +272,22 @@ impl Resolver<'_> {
         }
     }
 
-    /// Adds `other` to the set of a source. Returns whether it is new in the backup.
+    /// Adds `other` to the set of a source, unless only one of them is a template. Returns whether it is new in the backup.
+    pub(super) fn join(&mut self, source: &str, other: &str) -> bool {
+        let templates = &self.found.chains.templates;
+        let is_new = match templates.contains(source) == templates.contains(other) {
+            true => self.sets.join(source, other),
+            false => self.sets.add(other),
+        };
+        self.found.chains.implicit.extend(is_new.then(|| other.to_owned()));
+        is_new
+    }
+
+    /// Like `join`, with a note.
     fn bring(&mut self, source: &str, other: &str, relation: &str) -> bool {
-        let is_new = self.sets.join(source, other);
+        let is_new = self.join(source, other);
         if is_new {
             self.monitor.note(format_args!("{other} is {relation} of {source}, and is saved with it"));
-            self.found.chains.implicit.insert(other.to_owned());
         }
         is_new
     }

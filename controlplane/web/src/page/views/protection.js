@@ -7,9 +7,9 @@ import { table } from '../lists.js';
 import { badge, copyable, heading, meter, note, section, title } from '../widgets.js';
 
 /** @param {Backup} schedule */
-function sources({ volumes, pools, prefixes, all }) {
+function sources({ volumes, guests, pools, prefixes, all }) {
   const starts = [...pools.map((pool) => `${pool}/`), ...prefixes, ...(all ? [''] : [])];
-  return [...volumes, ...starts.map((start) => `${start}*`)];
+  return [...volumes, ...starts.map((start) => `${start}*`), ...guests.map((guest) => `guest:${guest}`)];
 }
 
 /** @param {Periodic} row */
