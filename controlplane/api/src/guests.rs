@@ -227,6 +227,8 @@ pub async fn take_snapshots(
     let left_out = guest.disks.iter().filter(|disk| !disk.is_read_only && !paths.is_whole(state.map(), disk));
     let left_out = left_out.map(|disk| disk.target.clone()).collect();
     let frozen = match guest.state {
+        // A dry run goes on to the checks of the snapshots.
+        _ if context.handle.is_trial() => Ok(None),
         State::Running => context
             .guests
             .freeze(context.handle.for_real().await, &guest.uuid)

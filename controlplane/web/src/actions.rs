@@ -5,6 +5,7 @@
 //! Invariant: a request with `dry_run` changes nothing. Its whole action runs as a `Trial`.
 
 mod fields;
+mod guests;
 mod identities;
 mod nodes;
 mod nvme;
@@ -90,6 +91,14 @@ actions! {
     clone_snapshot: Cluster CloneSnapshot => volumes::clone_snapshot;
     roll_back_volume: Cluster RollBackVolume => volumes::roll_back;
     flatten_volume: Cluster FlattenVolume => volumes::flatten;
+    protect_guest: Cluster ProtectGuest => guests::protect;
+    unprotect_guest: Cluster ProtectGuest => guests::unprotect;
+    start_guest: Cluster StartGuest => guests::start;
+    move_guest: Cluster MoveGuests => guests::move_one;
+    evacuate_node: Cluster MoveGuests => guests::evacuate;
+    snapshot_guest: Cluster SnapshotGuest => guests::snapshot;
+    roll_back_guest: Cluster RollBackGuest => guests::roll_back;
+    shut_down_cluster: Cluster ShutDown => guests::shut_down;
     create_policy: Cluster CreatePolicy => policies::create;
     change_policy: Cluster ApplyPolicyChange => policies::set;
     delete_policy: Cluster DeletePolicy => policies::delete;

@@ -169,6 +169,8 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/volume", get(views::volume))
         .route("/api/policies", get(views::policies))
         .route("/api/family", get(views::family))
+        .route("/api/guests", get(views::guests::list))
+        .route("/api/guest", get(views::guests::named))
         .route("/api/buckets", get(views::stores::buckets))
         .route("/api/file_systems", get(views::stores::file_systems))
         .route("/api/file_snapshots", get(views::stores::file_snapshots))

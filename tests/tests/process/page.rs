@@ -4,10 +4,13 @@
 mod daily_work;
 #[path = "page/dry_runs.rs"]
 mod dry_runs;
+#[path = "page/guests.rs"]
+mod guests;
 #[path = "page/objects.rs"]
 mod objects;
 
 use std::fs;
+use std::path::Path;
 
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
@@ -43,13 +46,13 @@ fn link(cluster: &Cluster, user: &str) -> [String; 2] {
 }
 
 /// Saves the view at the widths of a desktop and a phone. Nothing may be wider than the screen, or inaccessible.
-fn photograph(browser: &Browser, cluster: &Cluster, name: &str) {
+fn photograph(browser: &Browser, directory: &Path, name: &str) {
     for (width, height, scheme) in [(390, 1500, "dark"), (1280, 900, "light")] {
         browser.resize(width, height).and_then(|()| browser.prefer(scheme)).unwrap();
         let excess = browser.value("document.documentElement.scrollWidth - innerWidth").unwrap();
         assert!(excess.as_i64().unwrap() <= 0, "{name} is {excess} pixels wider than {width}");
         browser.check_accessibility().unwrap();
-        let file = cluster.directory().join(format!("{name}-{width}.png")).display().to_string();
+        let file = directory.join(format!("{name}-{width}.png")).display().to_string();
         fs::write(format!("{file}.64"), browser.screenshot().unwrap()).unwrap();
         run("sh", ["-c", r#"base64 --decode "$0.64" >"$0" && rm "$0.64""#, &file]).unwrap();
     }
@@ -77,11 +80,12 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     browser.wait_text("table", "web-1").unwrap();
     let created = cluster.cli_json(&["volume", "info", "web-1"]).unwrap();
     assert_eq!((&created["size_bytes"], &created["replica_count"]), (&json!(64 << 20), &json!(3)));
-    photograph(&browser, &cluster, "volumes");
+    photograph(&browser, cluster.directory(), "volumes");
     browser.click(MARKUP).and_then(|()| browser.wait_text("h1", MARKUP)).unwrap();
     assert_eq!(browser.value("document.querySelectorAll('main img').length").unwrap(), 0);
-    photograph(&browser, &cluster, "volume");
+    photograph(&browser, cluster.directory(), "volume");
     for (label, text) in [
+        ("Guests", "no guests"),
         ("Buckets", "no buckets"),
         ("File systems", "no file systems"),
         ("NVMe hosts", "no NVMe hosts"),
@@ -114,7 +118,7 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     for text in ["Yes, but with fewer copies", "node node-003", "NODE_DOWN", "What to do: start the node"] {
         browser.wait_text("main", text).unwrap();
     }
-    photograph(&browser, &cluster, "overview");
+    photograph(&browser, cluster.directory(), "overview");
     // Without a second node, the maintenance would stop all I/O.
     ["Nodes", "Start maintenance: node-002"].into_iter().for_each(|label| browser.click(label).unwrap());
     browser.wait_text("dialog[open]", "would be refused").unwrap();
@@ -129,14 +133,14 @@ fn an_operator_creates_a_volume_and_watches_a_failure_and_a_viewer_changes_nothi
     browser.wait_text("dialog[open]", "would be accepted").unwrap();
     let plan = cluster.cli_json(&["node", "maintenance", "node-002", "on", "--dry-run"]).unwrap();
     browser.wait_text("dialog[open]", &format!("replica of {}", plan["groups"])).unwrap();
-    photograph(&browser, &cluster, "dry-run");
+    photograph(&browser, cluster.directory(), "dry-run");
     assert!(!cluster.status().unwrap().nodes[1].maintenance);
     browser.click("Start maintenance").unwrap();
     browser.wait_text("table[aria-label=Nodes]", "End maintenance").unwrap();
     assert!(cluster.status().unwrap().nodes[1].maintenance);
     let share = "((meter) => meter.firstChild.offsetWidth / meter.offsetWidth)(document.querySelector('[aria-label^=Used]'))";
     assert!(browser.value(share).unwrap().as_f64().unwrap() < 0.2, "the bar of a nearly empty store is long");
-    photograph(&browser, &cluster, "nodes");
+    photograph(&browser, cluster.directory(), "nodes");
 
     cluster.create_user("guest", &["--role", "viewer"]).unwrap();
     browser
@@ -193,6 +197,8 @@ fn the_web_port_obeys_tickets_and_roles() {
         "load",
         "volumes",
         "volume?name=secret",
+        "guests",
+        "guest?name=secret",
         "policies",
         "buckets",
         "tasks",

@@ -87,6 +87,7 @@ type Volume = Stored &
     policy_is_label: boolean;
     limits: Limits | null;
     footprint: Footprint | null;
+    guests: string[] | null;
     holds: { vm: string; node: string }[];
   };
 type FileSnapshot = {
@@ -173,6 +174,21 @@ type PolicyPlan = {
   expiring_snapshots: { name: string; is_spared: boolean }[];
 };
 
+type GuestRecord = Record<'uuid' | 'priority', string> &
+  Record<'apart_from' | 'failures' | 'obstacles', string[]> &
+  Record<'moving_to' | 'move_error' | 'evacuated_from', string | null> &
+  Record<'wanted' | 'starting', boolean> & { memory_bytes: number };
+type Guest = Record<'vm' | 'node' | 'state', string> &
+  Record<'saved' | 'protected', boolean> & {
+    disks: (Record<'target' | 'volume' | 'bus' | 'format', string> & { backing: string[] })[];
+    record: GuestRecord | null;
+    host_exemption: string | null;
+  };
+type GuestHost = Record<'guests' | 'running' | 'evacuated', number> & { node: string; silence: string | null };
+type GuestMove = Record<'vm' | 'from' | 'to', string> & { problem: string | null };
+type GuestSnapshot = { name: string; created_unix_ms: number; parts: string[] };
+type GuestSnapshotTaken = { snapshots: Snapshot[]; not_frozen: string; left_out: string[] };
+
 type NumaNode = { title: string; shards: { shard: number; core: number; notes: string[] }[] };
 
 /** The answer of each path below `/api`. */
@@ -186,6 +202,8 @@ type Answers = {
   devices: Device[];
   cores: NumaNode[];
   unused_disks: UnusedDisk[];
+  guests: Rows<Guest> & { hosts: GuestHost[] };
+  guest: (Guest & { snapshots: GuestSnapshot[] })[];
   volumes: Rows<Volume>;
   volume: { uses: Use[]; why: Why };
   family: { volume: Volume; snapshots: Snapshot[] };

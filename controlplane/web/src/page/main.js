@@ -7,6 +7,7 @@ import { audit } from './views/audit.js';
 import { bucket, buckets, versions } from './views/buckets.js';
 import { events } from './views/events.js';
 import { files, fs } from './views/files.js';
+import { guest, guests } from './views/guests.js';
 import { node, nodes } from './views/nodes.js';
 import { nvme } from './views/nvme.js';
 import { overview } from './views/overview.js';
@@ -25,6 +26,7 @@ const seesAll = () => !isTenant();
 const SECTIONS = [
   ['Overview', { overview }],
   ['Nodes', { nodes, node }, seesAll],
+  ['Guests', { guests, guest }, seesAll],
   ['Volumes', { volumes, volume }],
   ['Buckets', { buckets, bucket, versions }],
   ['File systems', { files, fs }],

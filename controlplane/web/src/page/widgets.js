@@ -87,7 +87,7 @@ export function show(parent, ...children) {
 
 const TONES = Object.entries({
   good: 'healthy up ok running',
-  info: 'info leader voter maintenance leaving resyncing waiting reversing standby starting paused',
+  info: 'info leader voter maintenance leaving resyncing waiting reversing standby starting paused saved moving',
   warning: 'warning degraded unknown incomplete stalled interrupted fenced isolated errors late failing failover',
 });
 

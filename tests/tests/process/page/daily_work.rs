@@ -10,19 +10,19 @@ use xsan_tests::support::browser::Browser;
 
 use super::{ask, link, photograph, start};
 
-const DIALOG: &str = "dialog[open]";
+pub(super) const DIALOG: &str = "dialog[open]";
 /// A script in it must never run.
 const OBJECT: &str = "<script>alert(1)</script>";
 const FILE: &str = "a b&ü.html";
 
-fn visit(browser: &Browser, names: &[&str]) {
+pub(super) fn visit(browser: &Browser, names: &[&str]) {
     for name in names {
         browser.click(name).and_then(|()| browser.wait_text("h1", name)).unwrap();
     }
 }
 
 /// Fills in a dialog, waits for its dry run, and returns its command.
-fn prepare(browser: &Browser, button: &str, fields: &[(&str, &str)]) -> String {
+pub(super) fn prepare(browser: &Browser, button: &str, fields: &[(&str, &str)]) -> String {
     browser.click(button).and_then(|()| browser.wait_text(DIALOG, "Cancel")).unwrap();
     for (label, text) in fields {
         browser.fill(label, text).unwrap();
@@ -32,7 +32,7 @@ fn prepare(browser: &Browser, button: &str, fields: &[(&str, &str)]) -> String {
 }
 
 /// Confirms the dialog, and waits for a text in the result.
-fn confirm(browser: &Browser, done: &str) {
+pub(super) fn confirm(browser: &Browser, done: &str) {
     browser
         .click(&browser.text("dialog .main").unwrap())
         .and_then(|()| browser.wait_text("body", done))
@@ -115,7 +115,7 @@ fn share_an_object(browser: &Browser, cluster: &Cluster) {
     confirm(browser, "The link is created");
     assert_eq!(ask(&browser.text("dialog code").unwrap(), None, None), (200, OBJECT.to_owned()));
     browser.click("Close").unwrap();
-    photograph(browser, cluster, "bucket");
+    photograph(browser, cluster.directory(), "bucket");
 }
 
 #[test]

@@ -100,7 +100,7 @@ exec /usr/bin/virt-install "$@" --vcpus 1 --boot "kernel=/var/lib/vmlinuz,initrd
 
 /// The bridge between the hosts, and the directory with their files.
 pub struct Network {
-    directory: PathBuf,
+    pub directory: PathBuf,
     bridge: Running,
 }
 

@@ -128,12 +128,14 @@ function safety(status) {
 
 /** @param {string} object That of a finding. The view of a node has the buttons for it and for its disks. */
 function linked(object) {
+  const guest = object.match(/^guest (.+)$/)?.[1];
+  if (guest && !isTenant()) return link('guest', guest, object);
   const node = object.match(/(?:^| of )node (\S+)$/)?.[1];
   return node ? link('node', node, object) : object;
 }
 
-/** @param {Status} status */
-function problems({ findings }) {
+/** @param {Finding[]} findings */
+export function findingList(findings) {
   /** @param {Finding} finding */
   const one = ({ severity, code, object, message, remedy }) =>
     h(
@@ -148,13 +150,19 @@ function problems({ findings }) {
       ),
       note(`What to do: ${remedy}`),
     );
-  return section(
-    heading('What is wrong, and what do I do?'),
-    findings.every((finding) => finding.severity === 'info') && h('p', {}, 'Nothing is wrong now.'),
+  return [
     findings.slice(0, FINDINGS_MAX).map(one),
     findings.length > FINDINGS_MAX && note(`xsan-cli health lists ${findings.length - FINDINGS_MAX} more.`),
-  );
+  ];
 }
+
+/** @param {Status} status */
+const problems = ({ findings }) =>
+  section(
+    heading('What is wrong, and what do I do?'),
+    findings.every((finding) => finding.severity === 'info') && h('p', {}, 'Nothing is wrong now.'),
+    findingList(findings),
+  );
 
 /** @type {(measured?: Load, history?: Past) => HTMLElement} */
 function speed(measured, history) {

@@ -8,6 +8,7 @@ import { familyTree, originOf } from '../pictures/family.js';
 import { reasons, writePath } from '../pictures/stages.js';
 import { badge, columns, facts, h, heading, note, section, title } from '../widgets.js';
 import { quotaFact } from './access.js';
+import { guestLinks } from './guests.js';
 import { changePolicy, describeLimits, describeSchedule, limitFields } from './policies.js';
 import { policyName } from './volumes.js';
 
@@ -154,7 +155,8 @@ function properties(volume, policies, quotas = []) {
         ['Snapshots', policies ? ((policy && describeSchedule(policy)) ?? 'its policy has no schedule') : '?'],
       ]),
       facts([
-        ['Guests', list(volume.holds.map((hold) => `${hold.vm} at ${hold.node}`)) ?? 'none'],
+        ['Guests', guestLinks(volume) ?? 'none'],
+        volume.holds.length > 0 && ['Held by', list(volume.holds.map((hold) => `${hold.vm} at ${hold.node}`))],
         ['Open at', list(volume.attached) ?? 'no node'],
         volume.absent_clients.length > 0 && ['Absent clients', list(volume.absent_clients)],
         volume.nvme_hosts.length > 0 && ['NVMe hosts', list(volume.nvme_hosts)],

@@ -5,6 +5,7 @@ import { newName, policyChoice, wholeNumber } from '../actions/fields.js';
 import { bytes, list } from '../format.js';
 import { pages, search, select, table } from '../lists.js';
 import { badge, link, section, title } from '../widgets.js';
+import { guestLinks } from './guests.js';
 
 /** @param {Volume} volume */
 export const policyName = ({ policy, policy_is_label }) => (policy_is_label ? `${policy} (label)` : policy);
@@ -49,7 +50,7 @@ export function volumes() {
             ['Used', (row) => bytes(row.used_bytes), 'number'],
             ['Replicas', (row) => row.replica_count, 'number'],
             ['Policy', policyName],
-            ['Guests', (row) => list(row.holds.map((hold) => hold.vm)), 'long'],
+            ['Guests', guestLinks, 'long'],
             ['Open at', (row) => list(row.attached), 'long'],
           ],
           query.search ? 'No volume has this text in its name.' : 'There are no volumes.',
