@@ -378,7 +378,8 @@ impl Primary {
             tracing::error!(group = %self.id, %node, behind, unclear, rebuilt, "a replica differs from its primary's");
             if rebuilt {
                 scrub.findings.rebuilt_replicas += 1;
-                context.propose(self.id, self.epoch, *node, Change::Demote);
+                // A demotion could be refused. The replica would then go on to serve old data to local reads.
+                context.propose(self.id, self.epoch, *node, Change::Exclude);
             }
         }
         let (order, findings) = (scrub.order, scrub.findings);
