@@ -130,8 +130,8 @@ pub struct VolumeClient {
     quotas: Rc<Quotas>,
     dirty: Rc<DirtyVolumes>,
     routes: Rc<RefCell<Routes>>,
-    /// No read is tried locally before this time.
-    local_from_ns: Rc<Cell<u64>>,
+    /// No read is tried on a replica of this node before the first time, or elsewhere in its room before the second.
+    local_from_ns: Rc<[Cell<u64>; 2]>,
     waits: Waits,
 }
 
@@ -214,13 +214,17 @@ impl VolumeClient {
     pub fn end_slow_local_reads(&self) {
         let now_ns = self.transport.now_ns();
         self.pending.fail_where(Code::Timeout, |destination| {
-            let is_slow =
-                matches!(destination, Destination::Local { since_ns, .. } if now_ns >= since_ns + LOCAL_WAIT_MAX_NS);
-            if is_slow && self.local_from_ns.replace(now_ns + LOCAL_PAUSE_NS) <= now_ns {
-                tracing::warn!("a replica on this node or in its room answers reads slowly; reads go to the primaries for a while");
+            let Destination::Local { node, since_ns } = *destination else { return false };
+            let is_slow = now_ns >= since_ns + LOCAL_WAIT_MAX_NS;
+            if is_slow && self.local_from_ns(node).replace(now_ns + LOCAL_PAUSE_NS) <= now_ns {
+                tracing::warn!(%node, "a replica answers reads slowly; they go to the primaries for a while");
             }
             is_slow
         });
+    }
+
+    fn local_from_ns(&self, node: NodeId) -> &Cell<u64> {
+        &self.local_from_ns[usize::from(node != self.transport.node())]
     }
 
     /// The requests of clients that have waited for a while.
@@ -340,6 +344,9 @@ impl VolumeClient {
     ) -> Option<(NodeId, Answer)> {
         let own = self.transport.node();
         let (node, shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), own, group)?.local?;
+        if since_ns < self.local_from_ns(node).get() {
+            return None;
+        }
         let (number, call) = self.pending.start(Destination::Local { node, since_ns });
         let target = Target { group, epoch, node, shard, urgency: context.urgency };
         self.transport.send(number, target, context.durability, read.clone());
@@ -370,7 +377,7 @@ impl VolumeClient {
             }
             let route = self.locate(context, &mut operation)?;
             let (sent_ns, sent_in) = (self.transport.now_ns(), self.dirty.version());
-            let (node, outcome) = if std::mem::take(&mut is_local) && sent_ns >= self.local_from_ns.get() {
+            let (node, outcome) = if std::mem::take(&mut is_local) {
                 let Some((node, answer)) = self.read_locally(context, route.group, &operation, sent_ns).await
                 else {
                     continue;

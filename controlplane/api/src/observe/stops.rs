@@ -136,10 +136,9 @@ pub fn has_majority(survey: &Survey, node: &Node, may_hand_over: bool) -> bool {
     };
     let resting = margin.voters.iter().filter(|other| rests(other)).count();
     let handed = if may_hand_over { nodes.filter(is_spare).count().min(resting) } else { 0 };
-    // A room that is set aside may reach the other voters only through this node.
-    let aside = Vec::from_iter(
-        survey.state.room_pairs().into_iter().flatten().filter(|room| survey.state.is_set_aside(room)),
-    );
+    // A room that is set aside may reach the other voters only through the witness.
+    let pairs = survey.state.room_pairs().into_iter().filter(|rooms| !rooms.contains(&&*node.failure_domain));
+    let aside = Vec::from_iter(pairs.flatten().filter(|room| survey.state.is_set_aside(room)));
     let is_aside = |other: &Node| aside.contains(&other.failure_domain.as_str());
     !node.voter || margin.votes_without(|other| rests(other) || is_aside(other)) + handed >= margin.quorum()
 }

@@ -1,7 +1,7 @@
 //! Appoints the service of each object store and file system, and removes object stores without buckets.
 //!
 //! A wrong guess that a service has failed costs only a takeover: the next appointment fences it.
-//! After a link has broken, a service moves to a node that its sessions reach.
+//! After a link has broken, a service moves to a node that its sessions reach. With rooms, it avoids the witness.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -62,10 +62,14 @@ impl Services {
                 let is_user = users.is_some_and(|volume| volume.attached_nodes.contains(&from));
                 missing[if reach.is_isolated(from) { 2 } else { usize::from(!is_user) }] += 1;
             }
-            (reach.is_isolated(node) || reach.misses_leader(node), missing, !is_wanted(process))
+            let domain = &state.map().nodes[&node].failure_domain;
+            let is_outside =
+                users.is_some_and(|volume| !state.map().pools[&volume.pool].may_use_domain(domain));
+            (reach.is_isolated(node) || reach.misses_leader(node), is_outside, missing, !is_wanted(process))
         };
         let least_loaded = up().min_by_key(|process| (!is_wanted(process), load(process), process.node));
-        let best = |store: &ObjectStore| match state.distrust().is_empty() {
+        let are_alike = state.distrust().is_empty() && state.room_pairs().is_empty();
+        let best = |store: &ObjectStore| match are_alike {
             true => least_loaded,
             false => up().min_by_key(|process| (cost(store, process), load(process), process.node)),
         };

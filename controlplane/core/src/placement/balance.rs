@@ -150,6 +150,9 @@ fn change_store(view: &View<'_>, group: &Group) -> Option<GroupChange> {
     };
     let target = view.targets.get(&group.id)?.iter().find(moved)?;
     let member = group.member(target.node).filter(|_| group.learners().count() == 0)?;
+    if view.is_last_in_room(&view.state.map().pools[&group.id.pool()], &group.members, target.node) {
+        return None;
+    }
     let (mut primary, mut members) = (group.primary, group.members.clone());
     if primary == Some(target.node) {
         let others = group

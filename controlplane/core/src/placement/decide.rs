@@ -238,13 +238,13 @@ fn steady(
     }
     drop_surplus(view, pool, group, &mut members);
     let wanted = usize::from(pool.replica_count);
-    if members.iter().filter(|member| !member.learner).count() < wanted {
+    if view.replicas(pool, members.iter().filter(|member| !member.learner)) < wanted {
         for target in view.targets.get(&group.id).into_iter().flatten() {
             // A slow learner that is no target does not replace a missing replica.
             let counts = |member: &&Member| {
                 !member.learner || !view.is_slow(member.node) || view.is_target(group.id, member.node)
             };
-            let enough = members.iter().filter(counts).count() >= wanted;
+            let enough = view.replicas(pool, members.iter().filter(counts)) >= wanted;
             if !enough && members.iter().all(|member| member.node != target.node) {
                 members.extend(view.new_member(group.id, target.node, target.store, true));
             }

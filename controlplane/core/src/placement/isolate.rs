@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_formats::ids::NodeId;
 
 use super::reach::Reach;
+use super::rooms;
 use crate::links::Plane;
 use crate::state::ClusterState;
 
@@ -48,6 +49,9 @@ pub fn isolate(
         let open = links.iter().filter(|ends| !ends.iter().any(|node| chosen.contains(node)));
         let open = BTreeSet::from_iter(open.flatten());
         let mut candidates = Vec::from_iter(broken.iter().filter(|(node, _)| open.contains(node)));
+        if !rooms::would_split(state, &chosen) {
+            candidates.retain(|(node, _)| !rooms::would_split(state, &(&chosen | &BTreeSet::from([**node]))));
+        }
         candidates.sort_by_key(|(node, links)| Reverse((**links, **node)));
         let rated = candidates.into_iter().take(CANDIDATES_MAX).map(|(&node, &links)| {
             let (harm, side_effects) = rate(&(&chosen | &BTreeSet::from([node])));

@@ -60,6 +60,19 @@ pub fn to_isolate(
     rooms.map(|room| state.nodes_in(room)).min_by_key(cost).unwrap_or_default()
 }
 
+/// Whether some groups would act only in one room without these nodes, and others only in the second room.
+///
+/// The links of a cut are reported one after the other. After such a choice, neither room could serve all groups.
+pub fn would_split(state: &ClusterState, isolated: &BTreeSet<NodeId>) -> bool {
+    state.room_pairs().into_iter().any(|rooms| {
+        rooms.into_iter().all(|room| {
+            let staying = &state.nodes_in(room) - isolated;
+            let mut groups = state.groups().filter(|(pool, _)| pool.rooms == rooms);
+            groups.any(|(_, group)| !group.acting().any(|member| staying.contains(&member.node)))
+        })
+    })
+}
+
 /// Returns the nodes that must get no lease now.
 pub fn without_lease(now: BootTime, state: &ClusterState, contacts: &Contacts) -> BTreeSet<NodeId> {
     if state.distrust().isolated.is_empty() {

@@ -6,6 +6,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, MapVersion, NodeId, StoreId};
 use xsan_formats::map::{Group, Member, Pool};
 use xsan_formats::mutation::Mutation;
+use xsan_formats::placement::PER_ROOM;
 
 use super::Targets;
 use super::reach::Reach;
@@ -77,6 +78,18 @@ impl View<'_> {
             .iter()
             .filter(|member| !member.learner && !self.state.nodes().is_in_maintenance(member.node))
             .count()
+    }
+
+    /// Counts members. A third one in a room does not make up for the other room.
+    pub fn replicas<'m>(&self, pool: &Pool, members: impl Iterator<Item = &'m Member> + Clone) -> usize {
+        let in_room = |room: &String| {
+            members
+                .clone()
+                .filter(|one| self.state.map().room_of(pool, one.node) == Some(room))
+                .take(PER_ROOM)
+                .count()
+        };
+        if pool.rooms.is_empty() { members.clone().count() } else { pool.rooms.iter().map(in_room).sum() }
     }
 
     /// Whether the pool has rooms, and no other member than that of `node` serves in its room.

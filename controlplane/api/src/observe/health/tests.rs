@@ -493,7 +493,8 @@ fn every_finding_occurs_in_some_test() {
         include_str!("tests.rs"),
         include_str!("tests/services.rs"),
         include_str!("../keepers/tests.rs"),
-        include_str!("../links/tests.rs")
+        include_str!("../links/tests.rs"),
+        include_str!("../rooms/tests.rs")
     );
     let (_, of_labels) = include_str!("../labels.rs").split_once("mod tests").expect("it has tests");
     for check in Check::ALL {

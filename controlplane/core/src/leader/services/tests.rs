@@ -100,3 +100,11 @@ fn a_file_system_gets_a_service_and_stays() {
     assert_eq!(rig.after(MOMENT, ALL), [1, 2, 3, 1]);
     assert_eq!(rig.after(OBJECT_STORE_UNUSED_MAX, ALL).len(), 4);
 }
+
+#[test]
+fn the_witness_gets_no_service_of_a_store_with_rooms() {
+    let mut rig = Rig { state: sample::rooms(&["witness", "a", "a", "b", "b"]), ..Rig::new() };
+    rig.state.apply(&sample::add_bucket("aaa", "metro", "aaa"));
+    (1..=5).for_each(|node| rig.start(node, node.into()));
+    assert_eq!(rig.after(MOMENT, &[1, 2, 3, 4, 5]), [2]);
+}

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use xsan_formats::map::{Group, Member};
+use xsan_formats::ids::{Incarnation, StoreId};
+use xsan_formats::map::{Group, Member, Store};
 use xsan_formats::proto;
 
 use super::*;
@@ -13,7 +14,7 @@ use crate::placement::{Proposal, ProposedChange};
 use crate::sample;
 use crate::sample::guests::{UUID, add_guest};
 use crate::state::Departure;
-use crate::state::command::{Command, GroupChange, LeaveNode, SettingsChange, StoreFailed};
+use crate::state::command::{Command, DataStarted, GroupChange, LeaveNode, SettingsChange, StoreFailed};
 use crate::timing::{BEAT_INTERVAL, RaftTiming};
 
 /// The witness has a store, and leads.
@@ -80,11 +81,16 @@ impl Rig {
         let broken = self.missed_by(node).iter().map(|other| (Plane::Data, NodeId(*other))).collect();
         self.contacts.on_beat(now, &beat, Some(Report { broken, ..Report::default() }));
         self.term.on_beat(now, &self.state, &beat, true);
-        let held = self.groups().filter(|group| group.acting().any(|member| member.node == id));
-        let replicas = Vec::from_iter(held.map(|group| proto::ReplicaSpace { group: group.id.0, bytes: 10 }));
-        let (store, capacity_bytes, used_bytes) = (node.into(), sample::CAPACITY, 10 * replicas.len() as u64);
-        let space = proto::StoreSpace { store, capacity_bytes, used_bytes, replicas, ..Default::default() };
-        let report = proto::SpaceReport::new(vec![space], &Default::default());
+        let space = |store: &Store| {
+            let held = self.groups().filter(|group| group.acting().any(|member| member.store == store.id));
+            let replicas =
+                Vec::from_iter(held.map(|group| proto::ReplicaSpace { group: group.id.0, bytes: 10 }));
+            let (store, capacity_bytes, used_bytes) =
+                (store.id.0, sample::CAPACITY, 10 * replicas.len() as u64);
+            proto::StoreSpace { store, capacity_bytes, used_bytes, replicas, ..Default::default() }
+        };
+        let stores = self.state.map().nodes[&id].data.iter().flat_map(|data| &data.stores);
+        let report = proto::SpaceReport::new(stores.map(space).collect(), &Default::default());
         self.term.on_space(id, incarnation.expect("it has started"), report);
     }
 
@@ -168,6 +174,30 @@ fn the_replicas_of_a_node_that_dies_or_leaves_stay_in_its_room() {
     assert_eq!(rig.layouts(), ["aab"]);
 }
 
+/// Regression: a move within a node drops its replica first, also if that was the last one of its room.
+#[test]
+fn the_last_replica_of_a_room_stays_on_a_device_that_is_being_removed() {
+    let mut rig = Rig::new();
+    rig.down = vec![2, 3];
+    rig.run(90);
+    let mut process = sample::process(StoreId(1), Incarnation(2));
+    process.stores.push(Store { id: StoreId(11), ..process.stores[0].clone() });
+    process.stores[0].leaving = true;
+    let process = Some((&process).into());
+    rig.state.apply(&Command::DataStarted(DataStarted {
+        node: 1,
+        process,
+        damaged_stores: vec![],
+        replaces: 1,
+    }));
+    let on_old = |rig: &Rig| rig.groups().filter(|group| group.acting().any(|one| one.store.0 == 1)).count();
+    rig.run(60);
+    assert_eq!((rig.layouts(), on_old(&rig)), (vec!["abb".to_owned()], 16));
+    rig.down.clear();
+    rig.run(120);
+    assert_eq!((rig.layouts(), on_old(&rig)), (vec!["aabb".to_owned()], 0));
+}
+
 /// A leader dies during a move in one room, and a node of the other room with it.
 #[test]
 fn a_third_member_in_one_room_does_not_count_for_the_other() {
@@ -187,7 +217,9 @@ fn a_third_member_in_one_room_does_not_count_for_the_other() {
     rig.state.apply(&Command::ReconfigureGroups(changes));
     assert_eq!(rig.layouts(), ["aaab"]);
     rig.elect();
-    rig.run(4);
+    rig.run(1);
+    assert!(rig.groups().all(|group| group.learners().any(|learner| B.contains(&learner.node.0))));
+    rig.run(10);
     assert_eq!(rig.layouts(), ["aabb"]);
 }
 
@@ -281,7 +313,21 @@ fn one_node_without_the_link_costs_no_room_and_no_lease() {
     A.into_iter().chain(B).for_each(|node| sample::open(&mut rig.state, "vm", node));
     rig.cut = [A.into(), vec![4]];
     rig.run(10);
-    assert_eq!((rig.isolated(), rig.without_lease()), (vec![4], vec![]));
+    assert_eq!((rig.isolated(), rig.without_lease()), (vec![], vec![]));
+    assert!(rig.groups().all(|group| [5, 6].map(|node| Some(NodeId(node))).contains(&group.primary)));
+}
+
+/// Regression: each stage isolated the cheaper ends, and both rooms then had the only current copies of some groups.
+#[test]
+fn a_link_that_breaks_in_stages_leaves_all_groups_in_one_room() {
+    let mut rig = Rig::new();
+    A.into_iter().chain(B).for_each(|node| sample::open(&mut rig.state, "vm", node));
+    rig.run(3);
+    for cut in [[vec![1, 2], vec![4, 6]], [vec![1, 2], B.into()], [A.into(), B.into()]] {
+        rig.cut = cut;
+        rig.run(5);
+    }
+    assert_eq!((rig.layouts().len(), rig.without_lease().len()), (1, 3));
 }
 
 #[test]

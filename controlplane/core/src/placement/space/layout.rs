@@ -53,7 +53,7 @@ pub enum Access {
 pub struct Store {
     pub replica: Replica,
     /// The number of the failure domain.
-    domain: usize,
+    pub domain: usize,
     pub media: Media,
     pub is_encrypted: bool,
     /// Its device is being removed.

@@ -117,9 +117,13 @@ fn off_leaving_store(layout: &Layout<'_>) -> Option<Move> {
         let is_within = |store: usize| {
             layout.stores[store].replica.node == layout.stores[group.places[place].store].replica.node
         };
+        let domain = |place: &Place| layout.stores[place.store].domain;
+        let in_room =
+            group.places.iter().filter(|other| domain(other) == domain(&group.places[place])).count();
+        let is_spare = group.acting > group.min_replicas && (group.rooms.is_none() || in_room > 1);
         let able = |store: &usize| {
             layout.stores[*store].access == Access::Open
-                && (!is_within(*store) || group.acting > group.min_replicas)
+                && (!is_within(*store) || is_spare)
                 && layout.is_free(group, *store, Some(place))
                 && layout.takes(group, *store)
         };

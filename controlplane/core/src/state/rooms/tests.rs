@@ -1,5 +1,6 @@
 use xsan_formats::error::Code;
 use xsan_formats::policy::{Locality, Media};
+use xsan_formats::proto::command::ChangeGroupCount;
 use xsan_formats::proto::{ErasureCode, PolicyChange};
 
 use super::*;
@@ -36,16 +37,12 @@ fn check(state: &ClusterState, pool: &Pool) -> usize {
 
 #[test]
 fn small_and_large_pools_have_two_nodes_in_each_room() {
+    let mut state = sample::rooms(&SITES);
     for group_count in [256, 1024] {
-        let mut state = sample::rooms(&SITES);
-        state.apply(&Command::CreatePolicy(PolicyChange {
-            name: "other".into(),
-            min_replicas: Some(1),
-            ..metro()
-        }));
-        let new = NewVolume { policy: "other".into(), group_count, ..sample::new_volume("new", 0) };
-        state.apply(&Command::CreateVolume(new.into()));
-        assert_eq!(check(&state, &pool_of(&state, "new")), usize::from(group_count) / 2);
+        let pool = state.current_pools().next().expect("the volume has one").id.0.into();
+        state.apply(&Command::ChangeGroupCount(ChangeGroupCount { pool, group_count }));
+        let pool = state.current_pools().next().expect("it has a successor");
+        assert_eq!(check(&state, pool), group_count as usize / 2);
         let loaded = ClusterState::from_image(state.image()).expect("the image is complete");
         assert_eq!((loaded.map(), loaded.policies().all()), (state.map(), state.policies().all()));
     }
