@@ -165,7 +165,13 @@ impl Edits {
         let root = document.root_element();
         self.replace(child(root, "name"), &format!("<name>{}</name>", escape(to.name)));
         self.replace(child(root, "uuid"), &format!("<uuid>{}</uuid>", to.uuid));
-        self.replace(child(root, "genid"), "<genid/>");
+        // A TPM with a place of its own would be that of the original.
+        for backend in devices(document, TPM).into_iter().filter_map(|tpm| child(tpm, "backend")) {
+            self.replace(
+                child(backend, "source").filter(|_| backend.attribute("type") == Some("emulator")),
+                "",
+            );
+        }
         for entry in
             root.children().filter(|one| one.has_tag_name("sysinfo")).flat_map(|one| one.descendants())
         {
@@ -218,6 +224,8 @@ pub fn restored(content: &Content, to: &Target<'_>) -> Result<(String, Vec<Strin
             edits.replace(Some(variables), &template.unwrap_or_default());
         }
     }
+    // A new generation id shows the guest that it has gone back in time. Domain controllers need that.
+    edits.replace(child(document.root_element(), "genid"), "<genid/>");
     if is_copy {
         edits.separate(&document, to);
     }
@@ -241,7 +249,8 @@ mod tests {
         <disk type='vhostuser'><source type='unix' path='/old/7.sock'/><target dev='vdc'/></disk>\
         <disk type='file'><source file='/srv/web'/><target dev='vdd'/></disk>\
         <disk type='file'><target dev='sda'/><readonly/></disk>\
-        <interface><mac address='52:54:00:00:00:01'/></interface><tpm><backend type='emulator'/></tpm>\
+        <interface><mac address='52:54:00:00:00:01'/></interface>\
+        <tpm><backend type='emulator'><source type='dir' path='/srv/tpm'/></backend></tpm>\
         <graphics passwd='a&amp;b'/></devices></domain>";
 
     fn content() -> Content {
@@ -287,12 +296,13 @@ mod tests {
             <host transport='unix' socket='/new/nbd.sock'/></source><target dev='vdb'/></disk>\
             <disk type='vhostuser'><source type='unix' path='/new/9.sock'/><target dev='vdc'/></disk>\
             <disk type='file'><target dev='sda'/><readonly/></disk>\
-            <interface></interface><tpm><backend type='emulator'/></tpm>\
+            <interface></interface><tpm><backend type='emulator'></backend></tpm>\
             <graphics passwd='a&amp;b'/></devices></domain>";
         assert_eq!(restored(&content(), &to), Ok((copy.to_owned(), vec!["vdd".to_owned()])));
         let (same, dropped) = restored(&content(), &Target { name: "web", uuid: "1", ..to }).expect("valid");
         assert!(
-            dropped.is_empty() && ["/srv/web", "web_VARS.fd", "<mac "].iter().all(|text| same.contains(text))
+            dropped.is_empty()
+                && ["/srv/web", "web_VARS.fd", "<mac ", "<genid/>"].iter().all(|text| same.contains(text))
         );
     }
 }
