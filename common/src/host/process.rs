@@ -194,10 +194,15 @@ pub fn parent_of(pid: u32) -> Option<u32> {
         .filter(|parent| *parent != 0)
 }
 
-/// Whether a process has a file open whose real path ends with these names. It makes no call on that file.
-pub fn has_open(pid: u32, names: &str) -> bool {
+/// The real paths of the files that a process has open. It makes no call on these files.
+pub fn open_files(pid: u32) -> impl Iterator<Item = std::path::PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()).any(|path| path.ends_with(names))
+    descriptors.filter_map(|entry| fs::read_link(entry.path()).ok())
+}
+
+/// Whether a process has a file open whose real path ends with these names.
+pub fn has_open(pid: u32, names: &str) -> bool {
+    open_files(pid).any(|path| path.ends_with(names))
 }
 
 /// Combines an id and a text with the present boot of the host. The result is never 0.

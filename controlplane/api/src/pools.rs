@@ -134,7 +134,7 @@ pub async fn use_file(
         if state.guests().get(&uuid).is_some_and(|guest| state.runs_of(guest).len() > 1) {
             context.catch_up().await?;
         }
-        context.guests.admit_tpm(real, id, &uuid).await?;
+        context.guests.admit_tpm(real, id, &uuid, request.pid).await?;
         return Ok(proto::UseFileReply::default());
     }
     let run = context.guests.use_file(real, id, request.pid, request.r#use()).await?;

@@ -24,7 +24,7 @@ use xsan_protocol::proto::command::{ClaimHolds, EndHold, TakeHold};
 use xsan_protocol::proto::{FileUse, Hold, HoldMode};
 
 use super::messages::{Guest, Request};
-use super::{Guests, disks, libvirt};
+use super::{Guests, TICK, disks, libvirt};
 
 /// How long a client waits for the end of a hold. Its guest may just have stopped.
 const RELEASE_WAIT: Duration = HOST_HEARD;
@@ -159,7 +159,10 @@ impl Guests {
                 }
                 result => result?,
             },
-            FileUse::Write => self.admit(real, id, &opener).await?,
+            FileUse::Write => {
+                self.admit(real, id, &opener).await?;
+                let _ = timeout(DESCRIBE_WAIT, self.await_write_hold(id, run)).await;
+            }
             FileUse::Shrink => {
                 let state = self.handle.state();
                 if let Some(volume) = state.map().volumes.get(&id).filter(|_| run != 0 && self.enlarges(id)) {
@@ -174,6 +177,15 @@ impl Guests {
             }
         }
         Ok(run)
+    }
+
+    /// A guest writes to a backing file in a commit, which may make that file its disk. A restart must see that hold.
+    async fn await_write_hold(&self, id: VolumeId, run: u64) {
+        let mode = || self.handle.state().holds().of_run(id, self.handle.node(), run).map(Hold::mode);
+        while mode() == Some(HoldMode::Read) {
+            self.refresh.notify_one();
+            tokio::time::sleep(TICK / 2).await;
+        }
     }
 
     fn meets_save(&self, id: VolumeId) -> bool {

@@ -114,6 +114,8 @@ impl Guests {
                 return Some((Check::DiskDisconnected, format!("guest {}", guest.name), message));
             }
             Source::VhostUser(_) if is_unconnected() => "QEMU does not connect to its socket again",
+            // swtpm opens its files again for each change.
+            Source::File(_) if one.disk.target == super::messages::TPM => return None,
             // QEMU locks each file that it has open, and the locks end with the mount.
             Source::File(_) if !state.locks().nodes(id).contains(&node) => {
                 "xsan-pool has ended while the file was open"

@@ -29,7 +29,7 @@ use super::records::is_stop_unreported;
 use super::{Guests, Report, TICK};
 
 /// libvirt lists a new disk only after QEMU has opened it, but within this time.
-const PLUG_WAIT: Duration = Duration::from_secs(15);
+pub(super) const PLUG_WAIT: Duration = Duration::from_secs(15);
 /// Wait before a refused hold is asked for again.
 const RETRY: Duration = Duration::from_secs(5);
 

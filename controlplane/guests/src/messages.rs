@@ -159,6 +159,7 @@ pub struct Guest {
     pub was_stopped: bool,
     pub is_persistent: bool,
     pub has_autostart: bool,
+    pub has_snapshots: bool,
     pub memory_bytes: u64,
     /// The UEFI variables and an emulated TPM count as disks, with the names [`VARIABLES`] and [`TPM`].
     pub disks: Vec<Disk>,

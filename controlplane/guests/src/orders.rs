@@ -152,7 +152,7 @@ impl Guests {
             (Err(error), Work::Migrate | Work::Prepare) => Some(Step::MigrationFailed(error.to_string())),
             // libvirtd has ended meanwhile, so it has refused nothing.
             (Err(_), _) if connection() != before => return,
-            // For example, it has snapshots of libvirt. Its holds keep the old definition from doing harm.
+            // For example, it runs here again. Its holds keep the old definition from doing harm.
             (Err(LibvirtError::Refused { .. }), Work::Undefine) => Some(Step::Undefined(done)),
             (Err(error), _) if attempt >= ATTEMPTS_MAX => Some(Step::StartFailed(error.to_string())),
             (Err(error @ LibvirtError::Refused { .. }), Work::Install | Work::MoveToPool)

@@ -145,6 +145,9 @@ impl Guests {
                     tracing::warn!("{message}");
                     self.findings.add(Check::GuestPaused, format!("node {}", state.node_name(node)), message)
                 });
+            } else {
+                // They may have ended, because they have restarted elsewhere.
+                finding = None;
             }
             let rounded = Note { leased: BootTime(note.leased.0 / NOTE_NS * NOTE_NS), ..note.clone() };
             notes.send_if_modified(|last| {

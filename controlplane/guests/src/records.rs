@@ -11,12 +11,15 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::GUEST_DEFINITION_BYTES_MAX;
 use xsan_protocol::proto::guest_command::{self, Nothing, Step};
 use xsan_protocol::proto::{
     GuestCommand, GuestImage, GuestProtection, GuestRecord, GuestSeen, GuestState, SetGuestHost,
 };
 
+use super::disks::mode_of;
+use super::holds::PLUG_WAIT;
 use super::messages::{Disk, Guest, Request, Source, State, TPM, VARIABLES, digest};
 use super::orders::Orders;
 use super::{Guests, Report, TICK, libvirt};
@@ -32,6 +35,8 @@ const MEMORY_KEPT_DIVISOR: u64 = 8;
 struct Recorder {
     /// The guests that this connection to libvirtd has listed, each with the time since which it runs.
     listed: HashMap<String, Option<Instant>>,
+    /// Since when each run holds a volume that libvirt does not list for it.
+    unlisted: HashMap<(VolumeId, u64), Instant>,
     connection: u64,
 }
 
@@ -85,6 +90,11 @@ impl Guests {
                     self.recorded.send_replace(report.received);
                 }
                 orders.carry_out(&self, report);
+                if recorder.unlisted.values().any(|since| since.elapsed() < PLUG_WAIT) {
+                    // libvirt has no event for an external snapshot.
+                    sleep(TICK).await;
+                    self.refresh.notify_one();
+                }
             }
             if report.is_some_and(|report| {
                 report.all().next().is_some() || self.handle.state().guests().count() > 0
@@ -202,6 +212,8 @@ impl Guests {
                 .collect(),
             has_local_variables: disks.contains(VARIABLES),
             has_local_tpm: disks.contains(TPM),
+            has_snapshots: guest.has_snapshots,
+            side_files: Vec::new(),
         }
     }
 }
@@ -211,13 +223,22 @@ impl Recorder {
         if std::mem::replace(&mut self.connection, report.connection) != report.connection {
             self.listed.clear();
         }
+        let earlier = std::mem::take(&mut self.unlisted);
         for guest in report.all() {
             let since = self.listed.entry(guest.uuid.clone()).or_default();
             *since = (guest.state != State::ShutOff).then(|| since.unwrap_or_else(Instant::now));
             let is_steady = since.is_some_and(|since| since.elapsed() >= STEADY_AFTER);
             let state = guests.handle.state();
             let record = state.guests().get(&guest.uuid);
-            if let Some(step) = step_for(guests, &state, guest, record, is_steady).await {
+            let mut side_files = Vec::new();
+            for key in unlisted_holds(guests, &state, guest) {
+                let since = *self
+                    .unlisted
+                    .entry(key)
+                    .or_insert(earlier.get(&key).copied().unwrap_or_else(Instant::now));
+                side_files.extend((report.received > since + PLUG_WAIT).then_some(key.0.0));
+            }
+            if let Some(step) = step_for(guests, &state, guest, record, is_steady, side_files).await {
                 guests.record(guests.command(&guest.uuid, record, step)).await;
             }
         }
@@ -242,6 +263,16 @@ impl Recorder {
     }
 }
 
+/// The volume and the run of each hold of a running guest whose volume is none of its images.
+fn unlisted_holds(guests: &Guests, state: &ClusterState, guest: &Guest) -> Vec<(VolumeId, u64)> {
+    if guest.state == State::ShutOff {
+        return Vec::new();
+    }
+    let uses = guests.paths().possible_uses(state.map(), guest);
+    let own = state.holds().at(guests.handle.node()).filter(|(_, hold)| hold.uuid == guest.uuid);
+    own.filter(|(id, _)| mode_of(&uses, *id).is_none()).map(|(id, hold)| (id, hold.run)).collect()
+}
+
 pub(super) const fn is_stop_unreported(record: &GuestRecord, guest: &Guest) -> bool {
     guest.was_stopped && record.is_wanted && !record.is_ordered
 }
@@ -253,6 +284,7 @@ async fn step_for(
     guest: &Guest,
     record: Option<&GuestRecord>,
     is_steady: bool,
+    side_files: Vec<u32>,
 ) -> Option<Step> {
     let (is_off, node) = (guest.state == State::ShutOff, guests.handle.node().0);
     // A stop on purpose must arrive before the end of its holds, which could pass the guest to the target of a migration.
@@ -264,7 +296,7 @@ async fn step_for(
     {
         return None;
     }
-    let seen = guests.seen(state, guest, record);
+    let mut seen = GuestSeen { side_files, ..guests.seen(state, guest, record) };
     if seen.images.is_empty() && !record.is_some_and(GuestRecord::is_protected) {
         return record.map(|_| Step::Forget(Nothing {}));
     }
@@ -282,6 +314,14 @@ async fn step_for(
                 libvirt::call(Request::WholeDefinition { guest: guest.uuid.clone() }).await.ok()?;
             report.changed = Some(GuestProtection { definition, ..GuestProtection::default() });
             guests.refresh.notify_one();
+            // A guest that has never run has backing files too. They must not be deleted.
+            if is_off {
+                match libvirt::describe(&guest.uuid, true).await {
+                    Ok(Some(whole)) => seen = guests.seen(state, &whole, Some(record)),
+                    _ if record.definition().is_none() => return None,
+                    _ => tracing::warn!(guest = guest.name, "its backing files are unknown until it starts"),
+                }
+            }
         }
         let has_news = match is_off {
             true => record.is_wanted && guest.was_stopped,

@@ -9,14 +9,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use xsan_common::host::process::{self, Program};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::StateError;
-use xsan_control_core::timing::HOST_HEARD;
 use xsan_control_raft::handle::ProposeError;
 use xsan_control_raft::trial::Real;
 use xsan_protocol::ids::VolumeId;
@@ -171,15 +170,25 @@ impl Guests {
 
     /// Lets the swtpm of a guest write, with the hold of its QEMU.
     ///
-    /// swtpm may write its state once more when it ends. That must not replace the state of a later run:
+    /// swtpm may write its state again when it ends. That must not replace the state of a later run:
     /// 1. The target of a migration takes its hold with its first write, when the guest has arrived. The source is then refused.
     /// 2. A run that has lost any disk is refused, and so is a swtpm without a QEMU on a host that the guest has left.
-    pub async fn admit_tpm(&self, real: Real, id: VolumeId, uuid: &str) -> Result<(), ProposeError> {
+    /// 3. A swtpm that has locked a local directory is refused. It has started before the link, and has another TPM.
+    pub async fn admit_tpm(
+        &self,
+        real: Real,
+        id: VolumeId,
+        uuid: &str,
+        pid: u32,
+    ) -> Result<(), ProposeError> {
         let (state, node) = (self.handle.state(), self.handle.node());
         let Some(volume) = state.map().volumes.get(&id) else { return Ok(()) };
         let record = state.guests().get(uuid);
         let guest = record.map_or(uuid, GuestRecord::name).to_owned();
         let lost = || Err(refused(StateError::HoldLost { name: volume.name.clone(), guest }));
+        if process::open_files(pid).any(|path| path.starts_with(ROOT)) {
+            return lost();
+        }
         let own =
             Vec::from_iter(state.holds().at(node).map(|(_, hold)| hold).filter(|hold| hold.uuid == uuid));
         let held =
@@ -195,12 +204,10 @@ impl Guests {
             return lost();
         }
         self.admit(real, id, &Opener::writer(qemu.pid)).await?;
-        // If the migration has failed, the hold of its target ends in a moment.
-        let is_newest =
-            |state: &Arc<ClusterState>| state.holds().valid(id).last().is_none_or(|hold| hold.node == node.0);
-        match timeout(HOST_HEARD, self.handle.watch_state().wait_for(is_newest)).await {
-            Ok(_) => Ok(()),
-            Err(_) => lost(),
-        }
+        // If the migration has failed, the hold of its target ends in a moment, or its host is dead.
+        let newer = |state: &ClusterState| {
+            Vec::from_iter(state.holds().valid(id).last().filter(|hold| hold.node != node.0).cloned())
+        };
+        self.outlast(id, newer).await
     }
 }

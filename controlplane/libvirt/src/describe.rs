@@ -60,6 +60,8 @@ pub fn guest(connection: &Connect, guest: &Domain, with_backing: bool) -> Result
         was_stopped,
         is_persistent,
         has_autostart: is_persistent && guest.get_autostart()?,
+        // SAFETY: the domain is valid for this call.
+        has_snapshots: unsafe { sys::virDomainSnapshotNum(guest.as_ptr(), 0) } > 0,
         memory_bytes: memory_kib.unwrap_or(0_u64) << 10,
         disks,
         next_disks: if state == State::ShutOff { Vec::new() } else { images(connection, &next) },

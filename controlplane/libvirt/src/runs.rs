@@ -37,7 +37,9 @@ pub fn undefine(connection: &Connect, guest: &str) -> Result<(), Failure> {
     if guest.is_active()? {
         return Err(Failure::Other("the guest runs on this host".to_owned()));
     }
-    let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM;
+    // A definition that stays could start on files that have become backing files. The snapshots keep their data.
+    let lists = sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA;
+    let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM | lists;
     // libvirt deletes only the link to a protected guest's TPM.
     Ok(guest.undefine_flags(flags)?)
 }

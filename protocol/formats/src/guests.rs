@@ -11,6 +11,8 @@ const HOSTS_TRIED_MAX: usize = 3;
 impl GuestRecord {
     /// The entry of `lasting_local` for a guest that libvirt forgets when it stops.
     pub const TRANSIENT: &str = "its transient definition";
+    /// The reason and the remedy, if `has_snapshots` keeps a guest on its host.
+    pub const SNAPSHOTS: &str = "only its host knows its snapshots of libvirt; drop them with virsh snapshot-delete, or with --metadata only their list";
     /// The name of the image with the UEFI variables.
     pub const VARIABLES: &str = "nvram";
     /// The name of the image with the state of an emulated TPM.
@@ -74,6 +76,15 @@ impl GuestRecord {
     /// Whether its present host has given up its start.
     pub fn has_failed_here(&self) -> bool {
         self.failures.iter().any(|failure| failure.node == self.node)
+    }
+
+    /// Why its restart has not started it, and the remedy.
+    pub fn doubt(&self) -> Option<String> {
+        let files = Some(self.unrecorded_files.join(", ")).filter(|files| !files.is_empty())?;
+        Some(format!(
+            "its old host died during a snapshot or block job that wrote to {files}; \
+             give it its newest files with virsh edit, and run xsan-cli vm start"
+        ))
     }
 
     pub const fn has_attempts_left(&self) -> bool {

@@ -48,6 +48,18 @@ impl Header {
     }
 }
 
+impl TpmFiles {
+    /// Returns the files as one run of a process gets them.
+    ///
+    /// In a migration or save, swtpm has the TPM's memory in a file for a moment. A crash or a snapshot can keep that.
+    /// libtpms would load it at each later boot, with the old measurements. So only its writer sees it.
+    #[must_use]
+    pub fn for_run(mut self, run: u64) -> Self {
+        self.files.retain(|name, _| self.writer == run || !name.ends_with(".volatilestate"));
+        Self { writer: run, ..self }
+    }
+}
+
 /// Returns the UUID of the guest, if this is the name of its TPM's volume.
 pub fn guest_of(volume: &str) -> Option<&str> {
     let uuid = volume.split_once('/')?.1.strip_suffix(ENDING)?;
@@ -82,7 +94,15 @@ mod tests {
     use super::*;
 
     fn files(length: usize) -> TpmFiles {
-        TpmFiles { files: [("tpm2-00.permall".to_owned(), vec![7; length])].into() }
+        TpmFiles { files: [("tpm2-00.permall".to_owned(), vec![7; length])].into(), writer: 1 }
+    }
+
+    #[test]
+    fn a_later_swtpm_does_not_get_the_memory_of_an_earlier_one() {
+        let mut left = files(1);
+        left.files.insert("tpm2-00.volatilestate".to_owned(), vec![1]);
+        assert_eq!(left.clone().for_run(1), left);
+        assert_eq!(left.for_run(2).files, files(1).files);
     }
 
     #[test]

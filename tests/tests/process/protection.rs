@@ -307,6 +307,81 @@ fn a_guest_runs_once_after_a_rolling_restart_and_a_second_death_during_its_resta
 }
 
 /// The old memory resumed after another host had written to the disk, and the synced files were gone.
+/// A rollback restored only the base of a merged overlay. The template of a clone that had never run could be deleted.
+#[test]
+fn backing_files_are_neither_rolled_back_alone_nor_deleted() {
+    let lab = Lab::start().unwrap();
+    lab.define("web", IDLE, &[]).unwrap();
+    lab.run(1, "virsh start web; xsan-cli vm snapshot web before").unwrap();
+    lab.run(
+        1,
+        "virsh snapshot-create-as web top --disk-only --no-metadata; xsan-cli vm snapshot web between",
+    )
+    .unwrap();
+    lab.run(1, "xsan-cli vm info web; virsh blockcommit web vda --active --pivot --wait; virsh destroy web")
+        .unwrap();
+    lab.wait_for(2, "xsan-cli vm rollback --yes web before", "rolled back to pool/web@before").unwrap();
+    lab.refuses(2, "xsan-cli vm rollback --yes web between", "pool/web@between lacks the data of an overlay");
+
+    lab.define("clone", IDLE, &[]).unwrap();
+    lab.run(
+        1,
+        "cd /run/xsan/pools/pool; truncate -s 1M base; qemu-img create -f qcow2 -b $PWD/base -F raw clone",
+    )
+    .unwrap();
+    lab.run(1, "virt-xml clone --edit --disk driver.type=qcow2; xsan-cli vm protect clone").unwrap();
+    lab.refuses(2, "xsan-cli volume delete --yes pool/base", "guest clone at host-1");
+}
+
+/// The guest restarted on the backing file of its new overlay, and so without its last writes.
+#[test]
+fn a_guest_does_not_restart_on_outdated_files() {
+    const WRITE: &str = "virsh qemu-monitor-command --hmp";
+    let mut lab = Lab::start().unwrap();
+    for name in ["early", "merged", "late"] {
+        lab.define(name, IDLE, &[]).unwrap();
+        lab.run(1, &format!("virsh start {name}; xsan-cli vm protect {name}")).unwrap();
+    }
+    let snapshot = |name: &str| {
+        let write = format!(
+            "{WRITE} {name} 'qemu-io -d /machine/peripheral/virtio-disk0/virtio-backend \"write -f -P 7 0 4k\"'"
+        );
+        lab.run(1, &format!("virsh snapshot-create-as {name} top --disk-only; {write}")).unwrap();
+    };
+    for name in ["early", "merged"] {
+        snapshot(name);
+        lab.wait_for(2, &format!("xsan-cli volume info pool/{name}"), "(read-only)").unwrap();
+    }
+    lab.wait_for(2, "xsan-cli vm move early --dry-run", "its snapshots of libvirt").unwrap();
+    lab.run(
+        1,
+        "virsh blockcommit merged vda --active --wait; xsan-cli volume info pool/merged | grep '(exclusive)'",
+    )
+    .unwrap();
+    // The host reports nothing more.
+    lab.run(1, "kill -STOP $(pgrep -x xsan-libvirt); virsh blockjob merged vda --pivot").unwrap();
+    snapshot("late");
+    lab.switch_off(1).unwrap();
+
+    let host = lab.wait_elsewhere(2, "early", 1).unwrap();
+    lab.run(host, "virsh domblklist early | grep early.top").unwrap();
+    for file in ["merged", "late.top"] {
+        lab.wait_for(2, "xsan-cli health", &format!("that wrote to pool/{file};")).unwrap();
+    }
+    let late = lab.info(2, "late").unwrap();
+    assert_eq!(late["state"], "shut off");
+    let host = late["node"].as_str().unwrap().trim_start_matches("host-").parse().unwrap();
+    let edit = "virt-xml late --edit --disk clearxml=yes,path=/run/xsan/pools/pool/late.top,driver.type=qcow2,target=vda";
+    lab.wait_for(host, edit, "defined successfully").unwrap();
+    lab.run(host, "qemu-io -r -c 'read -P 7 0 4k' /run/xsan/pools/pool/late.top; xsan-cli vm start late")
+        .unwrap();
+    lab.run(host, "virsh domblklist late | grep late.top; ! xsan-cli health | grep 'guest late'").unwrap();
+
+    // libvirt refused to undefine a guest with snapshots.
+    lab.switch_on(1).unwrap();
+    lab.wait_for(1, "echo \"<$(virsh list --all --name)>\"", "<>").unwrap();
+}
+
 #[test]
 fn a_managed_save_keeps_its_disks_or_is_refused() {
     let mut lab = Lab::start().unwrap();
@@ -390,12 +465,28 @@ fn local_things_are_named_and_uefi_variables_and_the_tpm_move_to_the_pool() {
     )
     .unwrap();
 
-    // Only a swtpm on the guest's host changes its TPM, even while nothing holds it.
+    // Only a swtpm on the guest's host changes its TPM, even while nothing holds it. A refused swtpm_setup deleted it.
     let change = format!("swtpm_setup --tpm2 --tpm-state {tpm} --pcr-banks sha384 --reconfigure");
     lab.wait_for(2, &change, "Successfully").unwrap();
     let changed = state(1);
     lab.refuses(3, &change.replace("sha384", "sha256"), "error");
     assert!(changed != first && changed == state(3));
+
+    // The memory of a TPM does not outlive its swtpm. One that has started before its link has another TPM.
+    let early = format!("/var/lib/libvirt/swtpm/early-{uuid}");
+    let start =
+        "swtpm socket --tpm2 --daemon --flags not-need-init --ctrl type=unixio,path=/run/tpm --tpmstate";
+    let control = "swtpm_ioctl --unix /run/tpm";
+    lab.run(2, &format!("{start} dir={tpm}; {control} -v; {control} -s; ! ls {tpm}/ | grep volatile"))
+        .unwrap();
+    lab.run(2, &format!("while pgrep -x swtpm; do sleep 0.1; done; mkdir {early}; {start} dir={early}"))
+        .unwrap();
+    lab.refuses(
+        2,
+        &format!("mv {early} {early}.old; ln -s {tpm} {early}; {control} -v"),
+        "PTM_STORE_VOLATILE",
+    );
+    lab.run(2, &format!("{control} -s; rm -r {early}*")).unwrap();
 
     lab.refuses(2, "xsan-cli vm rollback --yes efi a", ".nvram@a does not exist");
     let firsts = || {

@@ -155,7 +155,22 @@ async fn roll_back(
             (Some(other), _) => {
                 reply.left_out.push(format!("{}, which guest {} has too", volume.name, other.name()))
             }
-            (None, None) => return Err(ApiError::SnapshotNotFound { name }),
+            (None, None) if snapshots.is_empty() => return Err(ApiError::SnapshotNotFound { name }),
+            (None, None) => {
+                return refuse(
+                    &guest,
+                    format!("{name} does not exist; xsan-cli snapshot rollback changes single disks"),
+                );
+            }
+            (None, Some(snapshot))
+                if !image.is_backing && guest.partial_snapshots.contains(&snapshot.id.0) =>
+            {
+                let remedy = "roll back both files with xsan-cli snapshot rollback, and make the overlay its disk again";
+                return refuse(
+                    &guest,
+                    format!("{name} lacks the data of an overlay that was merged since; {remedy}"),
+                );
+            }
             (None, Some(snapshot)) if snapshots.contains(&snapshot.id.0) => {}
             (None, Some(snapshot)) => {
                 snapshots.push(snapshot.id.0);
@@ -258,6 +273,7 @@ fn target_of<'a>(
         _ if !guest.seen().local.is_empty() => {
             Err(format!("only its host has {}", guest.seen().local.join(", ")))
         }
+        _ if guest.seen().has_snapshots => Err(GuestRecord::SNAPSHOTS.to_owned()),
         Some(node) if node.0 == guest.node => Err("it runs there already".to_owned()),
         Some(node) => choice.objection(guest, node).map_or(Ok(node), Err),
         None => choice.choose(guest),

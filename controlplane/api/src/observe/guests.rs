@@ -15,11 +15,9 @@ fn name_of(state: &ClusterState, node: u32) -> String {
 }
 
 fn failures(state: &ClusterState, guest: &GuestRecord) -> Vec<String> {
-    guest
-        .failures
-        .iter()
-        .map(|failure| format!("at {}: {}", name_of(state, failure.node), failure.reason))
-        .collect()
+    let all = guest.failures.iter().map(|failure| (failure.node, failure.reason.clone()));
+    let all = all.chain(guest.doubt().map(|doubt| (guest.node, doubt)));
+    all.map(|(node, reason)| format!("at {}: {reason}", name_of(state, node))).collect()
 }
 
 /// The reasons why no other host could restart a guest now. Otherwise `choice` gives it a host.
@@ -100,9 +98,9 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
     let choice = Choice::new(state, |node| survey.serves(node));
     for node in state.map().nodes.keys().copied().chain([NodeId(0)]) {
         let (is_up, mut choice) = (node.0 != 0 && survey.serves(node), choice.clone());
-        let mut guests = Vec::from_iter(
-            state.guests().at(node).filter(|guest| guest.is_active() || guest.is_wanted || guest.is_ordered),
-        );
+        let mut guests = Vec::from_iter(state.guests().at(node).filter(|guest| {
+            guest.is_active() || guest.is_wanted || guest.is_ordered || guest.doubt().is_some()
+        }));
         guests.sort_by_key(|guest| guest.rank());
         let is_spared = node.0 != 0 && (state.has_stopped(node) || state.nodes().is_in_maintenance(node));
         let (mut restarting, mut staying) = (Vec::new(), Vec::new());
@@ -110,7 +108,7 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
             let object = format!("guest {}", guest.name());
             let obstacles =
                 if guest.is_protected() { obstacles(&mut choice, guest).join(", ") } else { String::new() };
-            if guest.has_failed_here() && !guest.is_active() {
+            if guest.has_failed_here() && !guest.is_active() || guest.doubt().is_some() {
                 found.push((
                     Check::GuestDown,
                     object,

@@ -6,6 +6,7 @@
 //! Invariants
 //! - A guest's host changes by an order, or with its holds. So a migration needs no report of its target.
 //! - The command that restarts a guest also fences its old run.
+//! - A restart never starts a guest whose holds show that its recorded disks may be outdated.
 //! - Only the guest's own host ends its record, and only while no run of it holds a volume.
 
 mod choice;
@@ -19,8 +20,8 @@ use xsan_formats::limits::{GUEST_DEFINITION_BYTES_MAX, GUESTS_MAX};
 use xsan_formats::mutation::Mutation;
 use xsan_formats::proto::guest_command::{Migrate, Report, Step};
 use xsan_formats::proto::{
-    GuestCommand, GuestMigration, GuestProtection, GuestRecord, GuestState, Hold, HoldMode, HostPhase,
-    StartFailure,
+    GuestCommand, GuestImage, GuestMigration, GuestProtection, GuestRecord, GuestSeen, GuestState, Hold,
+    HoldMode, HostPhase, StartFailure,
 };
 
 use super::command::{CommandError, Reply, RollBack};
@@ -127,6 +128,7 @@ impl ClusterState {
         let mut seen = report.seen.clone().unwrap_or_default();
         seen.images.retain(|image| self.map.volumes.contains_key(&VolumeId(image.volume)));
         let runs_on_its_host = self.runs_of(guest).contains(&NodeId(guest.node));
+        self.note_merges(guest, &seen);
         guest.seen = Some(seen);
         if guest.node != node.0 {
             // It has other volumes there, so its holds have not moved it.
@@ -139,7 +141,7 @@ impl ClusterState {
             self.rehost(guest, node);
         }
         if guest.is_active() {
-            guest.is_wanted = guest.is_protected();
+            (guest.is_wanted, guest.unrecorded_files) = (guest.is_protected(), Vec::new());
             // A host that shuts down keeps the order for its next start.
             guest.is_ordered &= self.host_phase(node) != HostPhase::Up;
             guest.failures.retain(|failure| failure.node != node.0 && !report.is_steady);
@@ -157,6 +159,25 @@ impl ClusterState {
             guest.is_defined = true;
         }
         Ok(())
+    }
+
+    /// A block job can make a backing file the disk again. Its snapshots since the overlay then lack the overlay's data.
+    fn note_merges(&self, guest: &mut GuestRecord, seen: &GuestSeen) {
+        let (mut partial, volume) =
+            (std::mem::take(&mut guest.partial_snapshots), |id| self.map.volumes.get(&VolumeId(id)));
+        partial.retain(|id| volume(*id).is_some());
+        for chain in guest.seen().images.chunk_by(|one, next| one.target == next.target) {
+            let is_top =
+                |old: &GuestImage| seen.images.iter().any(|new| new.volume == old.volume && !new.is_backing);
+            let Some(at) = chain.iter().position(is_top) else { continue };
+            let overlays = chain[..at].iter().filter_map(|overlay| volume(overlay.volume));
+            if let Some(since) = overlays.map(|overlay| overlay.created_unix_ms).min() {
+                let later =
+                    self.snapshots_of(VolumeId(chain[at].volume)).filter(|one| one.created_unix_ms >= since);
+                partial.extend(later.map(|one| one.id.0));
+            }
+        }
+        guest.partial_snapshots = partial;
     }
 
     fn protect(&self, guest: &mut GuestRecord, wanted: &GuestProtection) -> Result {
@@ -185,6 +206,9 @@ impl ClusterState {
     }
 
     fn start_guest(&self, guest: &mut GuestRecord, node: NodeId) -> Result {
+        if guest.seen().has_snapshots && ![0, node.0].contains(&guest.node) {
+            return refuse(guest, GuestRecord::SNAPSHOTS);
+        }
         self.order_start(guest, node)?;
         if let Some(hold) = self.holds_of(guest).find(|hold| !hold.is_saved || hold.node != node.0) {
             let at = self.node_name(NodeId(hold.node));
@@ -217,7 +241,7 @@ impl ClusterState {
             self.rehost(guest, node);
         }
         (guest.is_wanted, guest.is_ordered) = (guest.is_protected(), true);
-        guest.turn = self.next_version().0;
+        (guest.turn, guest.unrecorded_files) = (self.next_version().0, Vec::new());
         guest.seen.get_or_insert_default().set_state(GuestState::Off);
         Ok(())
     }
@@ -230,13 +254,21 @@ impl ClusterState {
         }
         self.order_start(guest, node)?;
         let is_old = |hold: &Hold| (hold.node, &hold.uuid) == (old.0, &guest.uuid);
-        for id in guest.volumes().filter(|_| !Mutation::RestartUnfenced.is_on()) {
+        let held = BTreeSet::from_iter(self.holds.at(old).filter(|(_, hold)| is_old(hold)).map(|(id, _)| id));
+        for id in held.into_iter().filter(|_| !Mutation::RestartUnfenced.is_on()) {
             // Other guests of that host may still read a backing file.
             let writes = self.holds.valid(id).any(|hold| is_old(hold) && hold.mode() != HoldMode::Read);
             self.holds.lose(id, is_old, touched);
             if writes {
                 self.fence_node(id, old, true, touched);
                 self.locks.end_of(id, &[old], touched);
+            }
+            // libvirt has no event for an external snapshot. A start on the file below would corrupt the new one.
+            let (seen, name) = (guest.seen(), &self.map.volumes[&id].name);
+            let is_disk = seen.images.iter().any(|image| image.volume == id.0 && !image.is_backing);
+            if writes && name.contains('/') && !is_disk && !seen.side_files.contains(&id.0) {
+                guest.unrecorded_files.push(name.clone());
+                (guest.is_wanted, guest.is_ordered) = (false, false);
             }
         }
         Ok(())
@@ -266,6 +298,7 @@ impl ClusterState {
         let old = std::mem::replace(&mut guest.node, node.0);
         guest.former_nodes.retain(|former| *former != node.0);
         guest.former_nodes.extend((guest.protection.is_some() && old != 0).then_some(old));
+        guest.seen.get_or_insert_default().has_snapshots = false;
         (guest.is_defined, guest.migration, guest.turn) = (false, None, self.next_version().0);
         if guest.evacuated_from == node.0 {
             guest.evacuated_from = 0;

@@ -14,6 +14,9 @@ pub fn compare(unix_ms: u64, earlier: &Guests, state: &ClusterState, log: &mut E
         let mut add = |kind, what: String| log.add(unix_ms, kind, object.clone(), format!("{object} {what}"));
         match (old.node, new.node) {
             (from, to) if from == to || to == 0 => {}
+            (_, to) if let Some(doubt) = new.doubt() => {
+                add("guest-failed", format!("does not start at {}: {doubt}", name(to)));
+            }
             (from, to) if new.is_ordered => {
                 add("guest-restarted", format!("of {} starts at {}", name(from), name(to)))
             }

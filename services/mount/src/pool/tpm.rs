@@ -7,19 +7,21 @@
 //! - Each change is on stable media before its answer, because swtpm never syncs.
 //! - Nothing is cached. So this host sees the changes of the guest's last host, and a new worker needs no record.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuser::{FileAttr, FileType, INodeNo};
+use xsan_common::host::process;
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::TpmFiles;
 use xsan_protocol::tpm::{self, DIRECTORY_ENDING, Header, SLOT_BYTES};
 use xsan_protocol::units::PAGE_SIZE;
 
-use super::calls::Errno;
+use super::calls::{Errno, WAIT_MAX};
 use super::file::File;
 use super::handles::Handles;
 use super::names::{self, Entry, Names, VALID};
+use crate::signals;
 
 /// The directory has the number of its volume, plus this.
 const DIRECTORY: u64 = 1 << 61;
@@ -27,6 +29,7 @@ const DIRECTORY: u64 = 1 << 61;
 const FILE: u64 = 1 << 62;
 /// swtpm creates and locks this file before its guest holds anything. So it always exists, and is empty.
 const LOCK: &str = ".lock";
+const FULL_RETRY: Duration = Duration::from_secs(1);
 
 pub const fn is_inside(ino: u64) -> bool {
     ino >= DIRECTORY
@@ -78,8 +81,9 @@ impl Directories {
         }
         slots.sort_unstable();
         for ((_, bytes), offset) in slots.into_iter().rev() {
-            if let Some(state) = tpm::decode(&file.read(offset, bytes).await?) {
-                return Ok(state);
+            if let Some((seq, files)) = tpm::decode(&file.read(offset, bytes).await?) {
+                let run = process::run_of(signals::caller()).map_err(|_| libc::EIO)?;
+                return Ok((seq, files.for_run(run.unwrap_or(0))));
             }
         }
         let name = self.names.name_of(file.ino())?;
@@ -109,7 +113,14 @@ impl Directories {
         change(&mut files)?;
         if files != before {
             let (offset, slot) = tpm::encode(seq + 1, &files).ok_or(libc::ENOSPC)?;
-            file.write(offset, &slot).await?;
+            // After one failed write, a TPM refuses all commands until its guest boots again.
+            let started = Instant::now();
+            while let Err(errno) = file.write(offset, &slot).await {
+                if errno != libc::ENOSPC || started.elapsed() >= WAIT_MAX || signals::is_caller_killed() {
+                    return Err(errno);
+                }
+                tokio::time::sleep(FULL_RETRY).await;
+            }
         }
         // An earlier worker may have ended between its write and this flush.
         file.flush().await
@@ -197,6 +208,9 @@ impl Directories {
     pub async fn remove(&self, directory: u64, name: &str) -> Result<(), Errno> {
         if name == LOCK {
             return Ok(());
+        } else if name.starts_with("tpm") && name.ends_with(".permall") {
+            // swtpm_setup deletes the state after any failure. libvirt runs it at each start to choose the banks of PCRs.
+            return Err(libc::EPERM);
         }
         let remove = |files: &mut TpmFiles| {
             files.files.remove(name);

@@ -120,6 +120,7 @@ fn a_guest_has_its_last_uefi_variable_and_tpm_secret_after_a_move_and_the_death_
     // The four bytes are the variable's attributes.
     guest.run(&format!(r"{MOUNT} && printf '\7\0\0\0variable' > {VARIABLE}")).unwrap();
     write(&mut guest, "vda", "killed");
+    lab.run(1, "! xsan-cli health | grep DISK_DISCONNECTED").unwrap();
     write_secret(&mut guest, b"lastword");
     lab.switch_off(3).unwrap();
     let killed = Instant::now();

@@ -168,7 +168,8 @@ pub async fn move_guests(
         let guest = follow(client, &one.uuid, |_, status| !status.moving_to.is_empty()).await?;
         if guest.node != one.to {
             let error = Some(status_of(&guest).move_error).filter(|error| !error.is_empty());
-            one.problem = error.unwrap_or_else(|| "its host has failed".to_owned());
+            one.problem = error
+                .unwrap_or_else(|| "its node or libvirtd does not answer; see xsan-cli vm info".to_owned());
             if is_single {
                 return Err(failed(&guest, &format!("stays at {}: {}", guest.node, one.problem)));
             }

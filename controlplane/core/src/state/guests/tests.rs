@@ -1,6 +1,6 @@
 use xsan_formats::error::Code;
 use xsan_formats::proto::guest_command::Nothing;
-use xsan_formats::proto::{GuestSeen, SetGuestHost, SetHostPhase};
+use xsan_formats::proto::{SetGuestHost, SetHostPhase};
 
 use super::*;
 use crate::sample;
@@ -69,6 +69,30 @@ fn a_restart_fences_the_old_run_and_ignores_its_host() {
         (guest.node, guest.is_ordered, guest.is_defined, &guest.former_nodes[..]),
         (2, true, false, &[1][..])
     );
+}
+
+#[test]
+fn a_restart_fences_a_file_that_the_record_lacks_and_then_starts_nothing() {
+    for is_side_file in [false, true] {
+        let mut state = state();
+        state.apply(&Command::CreateVolume(sample::new_volume("top", 3).into()));
+        let mut top = state.map().volume_named("top").expect("it was made").clone();
+        let id = top.id;
+        "pool/top".clone_into(&mut top.name);
+        state.map.volumes.insert(id, top);
+        state.apply(&hold(UUID, id, 1, 1));
+        let side_files = Vec::from_iter(is_side_file.then_some(id.0));
+        let seen = Some(GuestSeen { side_files, ..guest(&state).seen().clone() });
+        state.apply(&step(&state, UUID, 1, Step::Report(Report { seen, ..Report::default() })));
+        state.apply(&step(&state, UUID, 2, Step::Restart(Nothing {})));
+        let facts = |guest: &GuestRecord| (guest.node, guest.is_ordered, guest.doubt().is_none());
+        assert_eq!(
+            (facts(guest(&state)), state.holds().valid(id).count()),
+            ((2, is_side_file, is_side_file), 0)
+        );
+        state.apply(&step(&state, UUID, 2, Step::Start(Nothing {})));
+        assert_eq!(facts(guest(&state)), (2, true, true));
+    }
 }
 
 /// The source undefines the guest before the target has reported it.
