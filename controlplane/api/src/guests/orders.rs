@@ -183,8 +183,18 @@ async fn roll_back(
         return refuse(&guest, "it has no writable volume of its own".to_owned());
     }
     let (node, step) = (context.handle.node(), Step::RollBack(RollBack { snapshots }));
+    // The guest, or a program that has read its file, may just have ended.
+    let is_closed = |state: &Arc<ClusterState>| {
+        let volumes = guest.volumes().filter_map(|id| state.map().volumes.get(&id));
+        volumes.filter(|one| state.guests().of(one.id).count() == 1).all(|one| one.attached_nodes.is_empty())
+    };
+    if !guest.is_active() {
+        let _ = timeout(super::CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
+    }
     match request.dry_run {
-        true => state.tried(&command(&guest, node, step)).map(drop).map_err(ApiError::Refused)?,
+        true => {
+            context.handle.state().tried(&command(&guest, node, step)).map(drop).map_err(ApiError::Refused)?
+        }
         false => commit(context, &guest, node, step).await?,
     }
     Ok(reply)

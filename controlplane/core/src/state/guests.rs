@@ -239,9 +239,12 @@ impl ClusterState {
                 );
             }
             self.rehost(guest, node);
+        } else {
+            guest.unrecorded_files.clear();
         }
-        (guest.is_wanted, guest.is_ordered) = (guest.is_protected(), true);
-        (guest.turn, guest.unrecorded_files) = (self.next_version().0, Vec::new());
+        // The new host only gets the definition, so that an operator can correct it.
+        guest.is_ordered = guest.unrecorded_files.is_empty();
+        (guest.is_wanted, guest.turn) = (guest.is_ordered && guest.is_protected(), self.next_version().0);
         guest.seen.get_or_insert_default().set_state(GuestState::Off);
         Ok(())
     }
@@ -252,6 +255,7 @@ impl ClusterState {
         {
             return refuse(guest, "it needs no restart");
         }
+        self.note_unrecorded_files(guest);
         self.order_start(guest, node)?;
         let is_old = |hold: &Hold| (hold.node, &hold.uuid) == (old.0, &guest.uuid);
         let held = BTreeSet::from_iter(self.holds.at(old).filter(|(_, hold)| is_old(hold)).map(|(id, _)| id));
@@ -263,15 +267,20 @@ impl ClusterState {
                 self.fence_node(id, old, true, touched);
                 self.locks.end_of(id, &[old], touched);
             }
-            // libvirt has no event for an external snapshot. A start on the file below would corrupt the new one.
+        }
+        Ok(())
+    }
+
+    /// libvirt has no event for an external snapshot. A start on the file below would corrupt the new one.
+    fn note_unrecorded_files(&self, guest: &mut GuestRecord) {
+        for (id, hold) in self.holds.at(NodeId(guest.node)) {
             let (seen, name) = (guest.seen(), &self.map.volumes[&id].name);
+            let writes = hold.uuid == guest.uuid && hold.mode() != HoldMode::Read && !hold.has_left;
             let is_disk = seen.images.iter().any(|image| image.volume == id.0 && !image.is_backing);
             if writes && name.contains('/') && !is_disk && !seen.side_files.contains(&id.0) {
                 guest.unrecorded_files.push(name.clone());
-                (guest.is_wanted, guest.is_ordered) = (false, false);
             }
         }
-        Ok(())
     }
 
     fn migrate(&self, guest: &mut GuestRecord, node: NodeId, order: &Migrate) -> Result {
@@ -331,6 +340,7 @@ impl ClusterState {
                 self.guests.remove(&guest.uuid, touched);
                 continue;
             } else if guest.node == node.0 {
+                self.note_unrecorded_files(&mut guest);
                 (guest.node, guest.migration, guest.turn) = (0, None, self.next_version().0);
                 guest.seen.get_or_insert_default().set_state(GuestState::Off);
             }

@@ -154,8 +154,8 @@ impl ClusterState {
             return busy("a guest runs there");
         }
         self.set_meta_process(&proto::MetaProcess { node: id.0, ..Default::default() }, touched)?;
-        self.holds.end_at(id, touched);
         self.forget_host(id, touched);
+        self.holds.end_at(id, touched);
         self.detach_all(id, touched);
         self.forget_clients_at(id, touched);
         self.trust_links_of(id, touched);

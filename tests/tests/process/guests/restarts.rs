@@ -170,7 +170,8 @@ fn a_shutdown_of_all_hosts_or_of_the_cluster_loses_no_write() {
     });
     (1..=3).for_each(|number| lab.switch_off(number).unwrap());
     lab.switch_all_on().unwrap();
-    lab.wait_for(2, "xsan-cli vm info web", "running\n").unwrap();
+    // The record has the state from before the shutdown, until its host reports.
+    lab.wait_for(1, "virsh domstate web", "running").unwrap();
     let mut guest = console(&lab, 1);
     assert_written(&mut guest, "vda vdb", "last");
 
@@ -190,7 +191,7 @@ fn a_shutdown_of_all_hosts_or_of_the_cluster_loses_no_write() {
         shutdown.join().unwrap().unwrap();
     });
     lab.on_all(&format!("flock /var/lib/xsan/node.lock rm /run/node.pid; {START_NODE}")).unwrap();
-    lab.wait_for(2, "xsan-cli vm info web", "running\n").unwrap();
+    lab.wait_for(1, "virsh domstate web", "running").unwrap();
     lab.wait_for(1, "virsh domstate plain", "paused").unwrap();
     assert_written(&mut console(&lab, 1), "vda vdb", "again");
     lab.run(1, "xsan-cli health --wait").unwrap();

@@ -5,7 +5,7 @@ use xsan_formats::proto::{SetGuestHost, SetHostPhase};
 use super::*;
 use crate::sample;
 use crate::sample::guests::{UUID, add_guest, hold, report, step};
-use crate::state::command::{Command, DeleteVolume, EndHold, TakeHold, TakeOver};
+use crate::state::command::{Command, DeleteVolume, EndHold, ServePool, TakeHold, TakeOver};
 
 const VM: VolumeId = VolumeId(1);
 
@@ -75,17 +75,18 @@ fn a_restart_fences_the_old_run_and_ignores_its_host() {
 fn a_restart_fences_a_file_that_the_record_lacks_and_then_starts_nothing() {
     for is_side_file in [false, true] {
         let mut state = state();
-        state.apply(&Command::CreateVolume(sample::new_volume("top", 3).into()));
-        let mut top = state.map().volume_named("top").expect("it was made").clone();
-        let id = top.id;
-        "pool/top".clone_into(&mut top.name);
-        state.map.volumes.insert(id, top);
+        state.apply(&Command::ServePool(ServePool { volume: VM.0, pool: "pool".into() }));
+        state.apply(&Command::CreateVolume(sample::new_volume("pool/top", 3).into()));
+        let id = state.map().volume_named("pool/top").expect("it was made").id;
         state.apply(&hold(UUID, id, 1, 1));
         let side_files = Vec::from_iter(is_side_file.then_some(id.0));
         let seen = Some(GuestSeen { side_files, ..guest(&state).seen().clone() });
         state.apply(&step(&state, UUID, 1, Step::Report(Report { seen, ..Report::default() })));
-        state.apply(&step(&state, UUID, 2, Step::Restart(Nothing {})));
         let facts = |guest: &GuestRecord| (guest.node, guest.is_ordered, guest.doubt().is_none());
+        let mut removed = state.clone();
+        removed.forget_host(NodeId(1), &mut Touched::default());
+        assert_eq!(guest(&removed).doubt().is_none(), is_side_file, "the doubt outlives the node");
+        state.apply(&step(&state, UUID, 2, Step::Restart(Nothing {})));
         assert_eq!(
             (facts(guest(&state)), state.holds().valid(id).count()),
             ((2, is_side_file, is_side_file), 0)
