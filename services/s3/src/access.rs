@@ -15,7 +15,8 @@ use s3s::{S3Error, S3Result, s3_error};
 use xsan_meta_core::proto::{BucketRecord, Refusal};
 use xsan_meta_gateway::{Assumption, Bucket, Gateway};
 use xsan_protocol::error::Code;
-use xsan_s3_rights::{Acl, Action, Caller, Denial, Question, Rules, Verdict, decide, may_allow};
+use xsan_protocol::proto::AccessKey;
+use xsan_s3_rights::{Acl, Action, Caller, Denial, Principal, Question, Rules, Verdict, decide, may_allow};
 use xsan_trust::Trust;
 
 pub use facts::{Sender, Step, Subject};
@@ -91,20 +92,33 @@ impl Access {
         Self { gateway, trust, kept: Arc::default() }
     }
 
+    /// Whether a user may use a bucket. `None`: there is no such user.
+    fn covers(&self, user: &str, bucket: &str) -> Option<bool> {
+        Some(self.trust.view().roster.user(user)?.rights.as_ref().is_some_and(|rights| rights.covers(bucket)))
+    }
+
+    /// The patterns of a tenant's key are within the tenant's prefix.
+    fn is_foreign_key(&self, key: &AccessKey, bucket: &str) -> bool {
+        !key.allows(bucket) && !key.user.is_empty() && self.covers(&key.user, bucket) != Some(true)
+    }
+
+    /// Whether a principal exists, and no policy can let it use a bucket.
+    pub fn is_foreign(&self, principal: &Principal, bucket: &str) -> bool {
+        match principal {
+            Principal::Anyone => false,
+            Principal::User(user) => self.covers(user, bucket) == Some(false),
+            Principal::Key(name) => {
+                self.gateway.link().catalog().keys.iter().any(|key| {
+                    [&key.name, &key.access_key].contains(&name) && self.is_foreign_key(key, bucket)
+                })
+            }
+        }
+    }
+
     /// Finds a bucket and its settings. `action` only words a refusal: the caller must ask the gate for it.
     pub async fn open(&self, sender: &Arc<Sender>, name: &str, action: Option<Action>) -> S3Result<Gate> {
         let has_bucket = sender.key.as_ref().is_some_and(|key| key.allows(name));
-        // The patterns of a tenant's key are within the tenant's prefix.
-        let is_outside = |user: &str| {
-            !self
-                .trust
-                .view()
-                .roster
-                .user(user)
-                .is_some_and(|user| user.rights.as_ref().is_some_and(|rights| rights.covers(name)))
-        };
-        let is_foreign = !has_bucket
-            && sender.key.as_ref().is_some_and(|key| !key.user.is_empty() && is_outside(&key.user));
+        let is_foreign = sender.key.as_ref().is_some_and(|key| self.is_foreign_key(key, name));
         let bucket = match self.gateway.bucket(name).await {
             _ if is_foreign => return Err(denied(sender, action, name)),
             Err(refusal) if refusal.reason() == Code::BucketNotFound && !has_bucket => {

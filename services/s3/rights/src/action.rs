@@ -75,6 +75,16 @@ impl Action {
         }
     }
 
+    /// Whether its resource is `BUCKET/KEY`, and not the bucket itself.
+    pub fn is_about_object(self) -> bool {
+        let name = self.name();
+        name.contains("Object") && !name.contains("Bucket")
+            || matches!(
+                self,
+                Self::ListMultipartUploadParts | Self::AbortMultipartUpload | Self::BypassGovernanceRetention
+            )
+    }
+
     /// Whether conditions see the tags of the existing object. As at AWS, puts and deletions do not.
     pub fn sees_object(self) -> bool {
         let name = self.name();

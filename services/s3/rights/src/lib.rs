@@ -15,7 +15,7 @@ mod policy;
 pub use action::Action;
 pub use condition::Facts;
 pub use decision::{Acl, Blocks, Caller, Denial, Question, Rules, Verdict, decide, may_allow};
-pub use policy::{POLICY_BYTES_MAX, Policy, PolicyError};
+pub use policy::{POLICY_BYTES_MAX, Policy, PolicyError, Principal};
 
 #[cfg(test)]
 mod tests;

@@ -39,6 +39,11 @@ impl Pattern {
         self.for_caller(caller).is_some_and(|pattern| matches(&pattern, text))
     }
 
+    /// Whether this resource of a bucket's policy matches some key of it.
+    pub fn names_objects(&self) -> bool {
+        self.text.contains('*') || self.text.split_once('/').is_some_and(|(_, key)| !key.is_empty())
+    }
+
     /// Whether it matches one text only, for all callers.
     pub fn is_fixed(&self) -> bool {
         !self.has_variable && !self.text.contains(['*', '?'])

@@ -37,7 +37,7 @@ pub struct Policy {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Principal {
+pub enum Principal {
     Anyone,
     /// The name or id of a key.
     Key(String),
@@ -60,6 +60,8 @@ pub(crate) struct Statement {
     /// As `BUCKET` or `BUCKET/KEY`.
     resources: Listed<Pattern>,
     conditions: Vec<Condition>,
+    /// The first of its actions that applies to none of its resources.
+    flaw: Option<PolicyError>,
 }
 
 /// The fields of an object. Each must be known, and appear once.
@@ -133,10 +135,14 @@ fn principals(json: &Json) -> Result<Vec<Principal>, PolicyError> {
     if all.is_empty() { Err(wrong("a principal", "", "is empty")) } else { Ok(all) }
 }
 
+/// The name of an action as patterns in lower case match it.
+fn in_policy(name: &str) -> String {
+    format!("s3:{}", name.to_ascii_lowercase())
+}
+
 fn actions((json, is_negated): (&Json, bool)) -> Result<Vec<Action>, PolicyError> {
-    let lower = |name: &str| format!("s3:{}", name.to_ascii_lowercase());
-    let known = Vec::from_iter(Action::ALL.iter().map(|action| lower(action.name())));
-    let unused = Vec::from_iter(action::UNUSED.iter().map(|name| lower(name)));
+    let known = Vec::from_iter(Action::ALL.iter().map(|action| in_policy(action.name())));
+    let unused = Vec::from_iter(action::UNUSED.iter().map(|name| in_policy(name)));
     let patterns = Vec::from_iter(texts("Action", json)?.into_iter().map(str::to_ascii_lowercase));
     // A misspelt action in a denial would protect nothing.
     let is_unknown = |text: &&String| !known.iter().chain(&unused).any(|name| pattern::matches(text, name));
@@ -224,11 +230,30 @@ impl Parser<'_> {
             fields.get("Condition").map(|json| self.conditions(json)).transpose()?.unwrap_or_default();
         let (named, is_negated) = fields.either("Action")?;
         let mut actions = actions((named, is_negated))?;
+        let flaw = if is_negated || resources.is_negated { None } else { self.flaw(named, &resources.items) };
         if !allows && !is_negated {
             // As in MinIO. At AWS, `versionId=null` passes a denial of `GetObject`.
             actions.extend(actions.clone().into_iter().map(Action::of_version));
         }
-        Ok(Statement { allows, principals, actions, resources, conditions })
+        Ok(Statement { allows, principals, actions, resources, conditions, flaw })
+    }
+
+    /// A denial of `DeleteObject` on the bucket itself would protect nothing. A wildcard needs only one action that applies.
+    fn flaw(&self, actions: &Json, resources: &[Pattern]) -> Option<PolicyError> {
+        let has_objects = resources.iter().any(Pattern::names_objects);
+        let has_bucket = resources.iter().any(|resource| resource.matches(None, self.bucket));
+        let applies = |action: &&Action| if action.is_about_object() { has_objects } else { has_bucket };
+        actions.texts()?.into_iter().find_map(|text| {
+            let pattern = text.to_ascii_lowercase();
+            let is_meant = |action: &&Action| pattern::matches(&pattern, &in_policy(action.name()));
+            let mut meant = Action::ALL.iter().filter(is_meant);
+            let keys = if meant.clone().next()?.is_about_object() { "/*" } else { "" };
+            let problem = format!(
+                "applies to no resource of its statement; it needs {RESOURCE_START}{}{keys}",
+                self.bucket
+            );
+            meant.find(applies).is_none().then(|| wrong("the action", text, &problem))
+        })
     }
 }
 
@@ -259,6 +284,23 @@ impl Policy {
         let listed = listed.ok_or_else(|| wrong("the policy", "", "has no statement"))?;
         let mut parser = Parser { bucket, is_stored, has_variables, text_count: 0 };
         Ok(Self { statements: listed.iter().map(|json| parser.statement(json)).collect::<Result<_, _>>()? })
+    }
+
+    /// Refuses a statement that cannot do what it says. `is_foreign`: whether a tenant's prefix keeps a principal out.
+    ///
+    /// Only new policies get this check. A stored one that failed to parse would refuse all requests.
+    pub fn check_effect(&self, is_foreign: impl Fn(&Principal) -> bool) -> Result<(), PolicyError> {
+        self.statements.iter().try_for_each(|statement| {
+            let mut granted = statement.principals.items.iter().filter(|_| statement.allows);
+            match granted.find(|principal| is_foreign(principal)) {
+                Some(Principal::Key(name) | Principal::User(name)) => Err(wrong(
+                    "the principal",
+                    name,
+                    "belongs to a tenant, who reaches only buckets with its own prefix",
+                )),
+                _ => statement.flaw.clone().map_or(Ok(()), Err),
+            }
+        })
     }
 
     /// Whether it allows something to callers that it does not name.

@@ -221,3 +221,22 @@ fn whatever_would_not_be_evaluated_is_refused() {
     assert!(Policy::parse("box", twice).unwrap_err().to_string().contains("repeated"));
     assert!(Policy::parse("box", &[b'['; 10_000]).is_err());
 }
+
+/// Regression: the first denial was accepted, and protected nothing.
+#[test]
+fn an_action_needs_a_resource_of_its_kind() {
+    for (action, resource, needed) in [
+        (json!("s3:DeleteObject"), "box", Some("box/*")),
+        (json!("s3:DeleteObject*"), "box/", Some("box/*")),
+        (json!(["s3:GetObject", "s3:ListBucket"]), "box/*", Some("box")),
+        (json!("s3:PutBucketObjectLockConfiguration"), "box/*", Some("box")),
+        (json!("s3:AbortMultipartUpload"), "box/${aws:username}", None),
+        (json!(["s3:*", "s3:Delete*", "s3:RestoreObject"]), "box", None),
+        (json!(["s3:GetObject", "s3:ListBucket"]), "box*", None),
+    ] {
+        let changes = json!({ "Action": action, "Resource": format!("arn:aws:s3:::{resource}") });
+        let error = parse(&[statement("Deny", &changes)]).unwrap().check_effect(|_| false).err();
+        let text = error.map(|error| error.to_string());
+        assert_eq!(text.as_ref().and_then(|text| text.split(":::").nth(1)), needed, "{changes}");
+    }
+}

@@ -85,6 +85,12 @@ fn filter(rule: &LifecycleRule) -> S3Result<ExpiryRule> {
     if given.into_iter().filter(|is_given| *is_given).count() > 1 {
         return Err(s3_error!(MalformedXML, "several conditions of a rule must be inside And"));
     }
+    if filter.and == Some(dto::LifecycleRuleAndOperator::default()) {
+        return Err(s3_error!(
+            MalformedXML,
+            "And has no condition; a rule for all objects has an empty Filter"
+        ));
+    }
     let and = filter.and.unwrap_or_default();
     let size = |bytes: Option<i64>| {
         bytes.map(u64::try_from).transpose().map_err(|_| s3_error!(InvalidArgument, "a size is negative"))
@@ -134,6 +140,20 @@ fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<Exp
         if earlier.newer_noncurrent_versions.is_some() {
             converted.earlier_kept = positive("NewerNoncurrentVersions", earlier.newer_noncurrent_versions)?;
         }
+    }
+    let sizes =
+        converted.larger_than.map_or(0, |bytes| bytes + 1)..converted.smaller_than.unwrap_or(u64::MAX);
+    if sizes.is_empty() {
+        return Err(s3_error!(
+            InvalidArgument,
+            "no object has a size within the bounds of rule {:?}",
+            converted.id
+        ));
+    } else if converted.removes_lone_markers && !(converted.tags.is_empty() && sizes.contains(&0)) {
+        return Err(s3_error!(
+            InvalidRequest,
+            "a rule for delete markers selects none by tags or a size above 0"
+        ));
     }
     if let Some(abort) = &rule.abort_incomplete_multipart_upload {
         if !converted.tags.is_empty() || converted.larger_than.or(converted.smaller_than).is_some() {
@@ -192,6 +212,7 @@ mod tests {
     #[test]
     fn ambiguous_and_empty_rules_are_refused() {
         let abort = |days| xml("AbortIncompleteMultipartUpload/DaysAfterInitiation", days);
+        let no_size = xml("ObjectSizeGreaterThan", "8") + &xml("ObjectSizeLessThan", "9");
         let days_and_date = xml("Days", "1") + &xml("Date", "2030-01-01T00:00:00Z");
         for (selection, actions, code) in [
             ("", String::new(), "InvalidRequest"),
@@ -201,6 +222,9 @@ mod tests {
             ("", xml("NoncurrentVersionExpiration/NoncurrentDays", "0"), "InvalidArgument"),
             ("<Prefix>a</Prefix>", abort("0"), "InvalidArgument"),
             (TAG, abort("1"), "InvalidRequest"),
+            (TAG, xml("Expiration/ExpiredObjectDeleteMarker", "true"), "InvalidRequest"),
+            ("<And/>", xml("Expiration/Days", "1"), "MalformedXML"),
+            (&xml("And", &no_size), xml("Expiration/Days", "1"), "InvalidArgument"),
             (&(xml("Prefix", "a") + TAG), xml("Expiration/Days", "1"), "MalformedXML"),
         ] {
             assert_eq!(

@@ -33,6 +33,9 @@ pub async fn put_bucket_policy(
     input: dto::PutBucketPolicyInput,
 ) -> S3Result<dto::PutBucketPolicyOutput> {
     let policy = Policy::parse(&input.bucket, input.policy.as_bytes())
+        .and_then(|policy| {
+            policy.check_effect(|one| context.access.is_foreign(one, &input.bucket)).map(|()| policy)
+        })
         .map_err(|error| s3_error!(MalformedPolicy, "{error}"))?;
     let is_public = policy.is_public();
     let admitted = context.gate().require(move |visit, terms| match is_public {

@@ -266,6 +266,12 @@ class ThreeNodes(OwnBuckets):
         self.refused("InvalidArgument", lambda: configure(abort(0, Prefix="a")))
         self.assertEqual(NODES[1].get_bucket_lifecycle_configuration(Bucket=self.bucket)["Rules"][0], abort(1, Prefix="a"))
 
+    def test_lifecycle_with_a_slip_is_not_stored(self):
+        rule = b"<Rule><Status>Enabled</Status><Filter>tmp/</Filter><Expiration><Days>1</Days></Expiration></Rule>"
+        path = f"/{self.bucket}?lifecycle"
+        answer = send("PUT", path, b"<LifecycleConfiguration>" + rule + b"</LifecycleConfiguration>")
+        self.assertEqual((answer.outcome, send("GET", path).status), ((400, "MalformedXML"), 404))
+
     def test_lifecycle_date_in_another_zone(self):
         rule = b"<Rule><Status>Enabled</Status><Filter/><Expiration><Date>2999-12-31T23:00:00-01:00</Date></Expiration></Rule>"
         path = f"/{self.bucket}?lifecycle"

@@ -123,7 +123,7 @@ class Rights(Cases):
             for elements, expected in [
                 (None, own),
                 ({"NotAction": f"s3:{action}"}, own),
-                ({"Action": f"s3:{action}", "Principal": {"AWS": ["other", "arn:aws:iam::web:root"]}}, own | {"other"}),
+                ({"Action": f"s3:{action}", "Principal": {"AWS": ["other", "arn:aws:iam::absent:root"]}}, own | {"other"}),
                 ({"Action": f"s3:{action}"}, {"writer", "reader", "other", "anonymous"}),
                 ({"effect": "Deny", "Action": f"s3:{action}", "Principal": {"AWS": "writer"}}, own - {"writer"}),
             ]:
@@ -146,6 +146,16 @@ class Rights(Cases):
         self.assertEqual(self.who_may("CreateBucket", Bucket="new"), {"writer"})
         self.assertEqual(self.who_may("CreateBucket", Bucket="web-new"), {"writer", "tenant"})
         self.assertEqual(self.who_may("HeadBucket", Bucket="missing"), {"writer", "reader"})
+
+    def test_rules_without_effect_are_refused(self):
+        for bucket in ["slips", "web-slips"]:
+            s3.create_bucket(Bucket=bucket)
+        for tenant in ["web-key", "arn:aws:iam::web:root"]:
+            grant = {"Action": "s3:GetObject", "Principal": {"AWS": tenant}}
+            self.refused("MalformedPolicy", lambda grant=grant: set_policy("slips", **grant))
+            set_policy("slips", "Deny", **grant)
+            set_policy("web-slips", **grant)
+        self.refused("MalformedPolicy", lambda: set_policy("slips", "Deny", Action="s3:DeleteObject", Resource="arn:aws:s3:::slips"))
 
     def test_acls_conditions_and_switches(self):
         at, own, everyone = {"Bucket": "site", **KEY}, {"writer", "reader"}, {"writer", "reader", "other", "anonymous"}
