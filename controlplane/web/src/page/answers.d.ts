@@ -149,7 +149,11 @@ type Mirror = Periodic & {
   members: { name: string }[];
 };
 type Backup = Periodic &
-  Record<'volumes' | 'guests' | 'pools' | 'prefixes', string[]> & { repository: string; all: boolean; point: string | null };
+  Record<'volumes' | 'guests' | 'pools' | 'prefixes', string[]> & {
+    repository: string;
+    all: boolean;
+    point: string | null;
+  };
 type Peer = { name: string; addresses: string[]; answer_us: Maybe; problem: string | null };
 
 type Speed = { bytes_per_second: number; rate_is_measured: boolean };
