@@ -230,7 +230,8 @@ impl Observer {
                 (None, Some(_)) => record(unix_ms, &seen, "node-joined", "joined the cluster", log),
                 (None, None) => {}
             }
-            if before.is_some_and(|before| before.up != Some(false)) && seen.up == Some(false) {
+            // A leader that has stopped cleanly is down already at the first look of its successor.
+            if before.is_none_or(|before| before.up != Some(false)) && seen.up == Some(false) {
                 guests::on_node_down(unix_ms, state, node.id, log);
             }
             nodes.insert(node.id, seen);
