@@ -198,10 +198,11 @@ fn objects_and_files_are_coded_compressed_and_encrypted_and_survive_a_node() -> 
             Ok(if is_cold { Look::Done(()) } else { Look::NotYet(footprint.to_string()) })
         })?;
     }
-    // Without compression, the fragments of both copies take three times the size of the text.
+    // Without compression, the fragments of both copies take three times the size of the text. Now the whole cluster has less.
+    // `fragment_bytes` cannot show that: it counts each block with the capacity that its slot stands for.
     cluster.wait_status("packed fragments", RESYNC_DEADLINE, |status| {
         let size = text.len() as u64;
-        (1..size).contains(&status.fragment_bytes) && status.saved_bytes > 2 * size
+        status.fragment_bytes > 0 && status.used_bytes < 3 * size && status.saved_bytes > 2 * size
     })?;
 
     let victim = (cluster.leader()? + 1) % 3;
