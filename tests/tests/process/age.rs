@@ -14,6 +14,8 @@ use xsan_tests::support::wait::{Look, until};
 
 #[path = "age/counters.rs"]
 mod counters;
+#[path = "age/files.rs"]
+mod files;
 #[path = "age/soak.rs"]
 mod soak;
 
