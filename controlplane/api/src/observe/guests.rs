@@ -1,5 +1,7 @@
 //! The recorded guests for `vm info`, `vm list` and `health`.
 
+use std::collections::BTreeSet;
+
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::guests::Choice;
 use xsan_protocol::health::Check;
@@ -95,7 +97,7 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
     if survey.health.is_empty() || state.guests().count() == 0 {
         return found;
     }
-    let choice = Choice::new(state, |node| survey.serves(node));
+    let (choice, mut restartable) = (Choice::new(state, |node| survey.serves(node)), Vec::new());
     for node in state.map().nodes.keys().copied().chain([NodeId(0)]) {
         let (is_up, mut choice) = (node.0 != 0 && survey.serves(node), choice.clone());
         let mut guests = Vec::from_iter(state.guests().at(node).filter(|guest| {
@@ -121,6 +123,8 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
             } else if !is_up {
                 if guest.is_protected() && !is_spared { &mut restarting } else { &mut staying }
                     .push(guest.name().to_owned());
+            } else if guest.is_protected() {
+                restartable.push(guest);
             }
         }
         let delay = state.settings().guest_restart_delay.as_secs();
@@ -135,6 +139,30 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
                 format!("node {}", state.node_name(node)),
                 format!("its guests {} {end}", shortened(names)),
             ));
+        }
+    }
+    found.extend(crowded_rooms(survey, restartable));
+    found
+}
+
+/// Finds the rooms whose guests outlast the loss of their host, but not that of the whole room.
+fn crowded_rooms<'a>(survey: &'a Survey, mut guests: Vec<&'a GuestRecord>) -> Vec<(Check, String, String)> {
+    let (state, map, mut found) = (&*survey.state, survey.state.map(), Vec::new());
+    guests.retain(|guest| guest.volumes().any(|id| !map.pools[&map.volumes[&id].pool].rooms.is_empty()));
+    guests.sort_by_key(|guest| guest.rank());
+    // `ROOM_MISSING` reports the other pairs.
+    let is_up = |room: &&str| state.nodes_in(room).into_iter().any(|node| survey.serves(node));
+    for room in
+        BTreeSet::from_iter(state.room_pairs().into_iter().filter(|pair| pair.iter().all(is_up)).flatten())
+    {
+        let nodes = state.nodes_in(room);
+        let mut choice = Choice::new(state, |node| survey.serves(node) && !nodes.contains(&node));
+        let inside = guests.iter().filter(|guest| nodes.contains(&NodeId(guest.node)));
+        let (names, reasons): (Vec<_>, Vec<_>) =
+            inside.filter_map(|guest| Some((guest.name().to_owned(), choice.choose(guest).err()?))).unzip();
+        if let Some(reason) = reasons.first() {
+            let message = format!("its guests {} would not restart outside it: {reason}", shortened(names));
+            found.push((Check::GuestUnprotected, format!("room {room}"), message));
         }
     }
     found

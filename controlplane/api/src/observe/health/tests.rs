@@ -98,6 +98,28 @@ fn guests_without_a_host_or_without_a_second_one_are_reported() {
 }
 
 #[test]
+fn a_room_whose_guests_do_not_fit_into_the_other_is_reported() {
+    use xsan_control_core::sample::guests::{UUID, add_guest};
+    let mut state = sample::rooms(&["a", "a", "b", "b"]);
+    add_guest(&mut state, UUID, "vm", 1);
+    let messages = |state: &ClusterState| {
+        let findings = status::cluster(&survey(state, answers(4, &[]))).findings.into_iter();
+        let unprotected = findings.filter(|one| one.code == "GUEST_UNPROTECTED");
+        Vec::from_iter(unprotected.map(|one| format!("{}: {}", one.object, one.message)))
+    };
+    for node in [3, 4] {
+        assert_eq!(messages(&state), [""; 0]);
+        state.apply(&Command::SetGuestHost(proto::SetGuestHost {
+            node,
+            memory_bytes: 1 << 20,
+            lacks: Vec::new(),
+        }));
+    }
+    let reasons = "n3 has too little free memory, n4 has too little free memory";
+    assert_eq!(messages(&state), [format!("room a: its guests web would not restart outside it: {reasons}")]);
+}
+
+#[test]
 fn merges_that_fall_behind_are_reported() {
     for (merge_backlog, wanted) in [(999, &[][..]), (1000, &[("MERGES_BEHIND", "snapshots")])] {
         let mut answers = answers(3, &[]);
