@@ -324,6 +324,22 @@ class ExportTests(Case):
         self.assertIn("has the NQN", str(self.refusal(self.exports.attach, self.volume, foreign)))
         self.assertIn("nvme-cli", str(self.refusal(self.exports.attach, self.volume, {"host": "old"})))
 
+    def test_a_machine_from_the_image_of_another_gets_no_export(self):
+        _, wide = self.backend(Cli(credentials=TENANT), ["192.0.2.0/24"])
+        marked = self.connector("one", **{"system uuid": "1"})
+        for exports, first, twin in (
+            (wide, marked, {**marked, "system uuid": "2"}),
+            (self.exports, self.connector("two"), {**self.connector("two"), "host": "three", "ip": "192.0.2.8"}),
+        ):
+            exports.attach(self.volume, first)
+            # Another service of the same machine.
+            exports.attach(self.volume, {**first, "host": "cinder"})
+            self.assertIn("another machine", str(self.refusal(exports.attach, self.volume, twin)))
+            exports.detach(self.volume, first)
+            exports.attach(self.volume, twin)
+            self.assertIn("another machine", str(self.refusal(exports.attach, self.volume, first)))
+            exports.detach(self.volume, twin)
+
     def test_a_host_gets_new_networks_only_while_it_is_unused(self):
         def networks():
             return next(host["networks"] for host in ADMIN.run("nvme", "host", "list") if host["nqn"] == connector["nqn"])

@@ -1,6 +1,7 @@
 """Exports of volumes to compute hosts, by NVMe over TCP.
 
 A connector is the description of a host that os-brick makes. Its NQN identifies the host.
+Machines from one image share an NQN, so the name of a host also has a mark of its machine.
 
 Invariants
 - A host that has an export or a connection is never replaced, because that ends the connections of all its volumes.
@@ -61,6 +62,20 @@ def is_shared(connector: Connector, attached: Sequence[Connector]) -> bool:
     if connector in on_host:
         on_host.remove(connector)
     return bool(on_host)
+
+
+def digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+def machine_mark(connector: Connector) -> str:
+    """The end of a host's name. The UUID comes from the firmware, and not from the image."""
+    uuid = connector.get("system uuid")
+    return f".m{digest(uuid.lower())}" if uuid else ""
+
+
+def is_in_use(host: Any) -> bool:
+    return bool(host["volumes"] or host["active"] or host["standby"])
 
 
 def parse_networks(networks: Sequence[str]) -> set[str]:
@@ -144,6 +159,19 @@ class Exports:
     def _find_host(self, nqn: str | None) -> Any:
         return next((host for host in self._cli.run("nvme", "host", "list") if host["nqn"] == nqn), None)
 
+    def _plain_name(self, connector: Connector) -> str:
+        """A host that is installed again keeps its name in OpenStack, but has another NQN."""
+        label = re.sub(r"[^A-Za-z0-9_-]", "-", str(connector.get("host", "")).split(".")[0])[:40]
+        return f"{self._prefix}{label}-{digest(connector['nqn'])}"
+
+    def _is_other_machine(self, host: Any, connector: Connector) -> bool:
+        """The services of one machine can report different names or addresses, but seldom both."""
+        name, dot, mark = host["name"].rpartition(".m")
+        if dot and name.endswith(digest(connector["nqn"])) and machine_mark(connector):
+            return bool(dot + mark != machine_mark(connector))
+        has_its_address = parse_networks(host["networks"]) == parse_networks([connector["ip"]] if connector.get("ip") else [])
+        return not (host["name"].startswith(self._plain_name(connector)) or has_its_address or self._networks)
+
     def _prepare_host(self, connector: Connector) -> str:
         """Adds or updates the host, and returns its name."""
         nqn = connector["nqn"]
@@ -151,10 +179,17 @@ class Exports:
         # os-brick passes no secret to the kernel.
         options = ["--nqn", nqn, "--no-secret", "--network", ",".join(sorted(networks))]
         host = self._find_host(nqn)
+        if host is not None and host["name"].startswith(self._prefix) and self._is_other_machine(host, connector):
+            if is_in_use(host):
+                raise XsanError(
+                    f"host {connector.get('host')} has the NQN of NVMe host {host['name']}, which is another machine; "
+                    "give each its own /etc/nvme/hostnqn and /etc/nvme/hostid"
+                )
+            with ignoring(*MISSING):
+                self._cli.run("nvme", "host", "delete", host["name"])
+            host = None
         if host is None:
-            label = re.sub(r"[^A-Za-z0-9_-]", "-", str(connector.get("host", "")).split(".")[0])[:40]
-            # A host that is installed again keeps its name, but has another NQN.
-            name = f"{self._prefix}{label}-{hashlib.sha256(nqn.encode()).hexdigest()[:8]}"
+            name = self._plain_name(connector) + machine_mark(connector)
             # Another backend with the same prefix may have added it meanwhile.
             with ignoring(Code.ALREADY_EXISTS):
                 self._cli.run("nvme", "host", "add", name, *options)
@@ -163,7 +198,7 @@ class Exports:
         if not name.startswith(self._prefix):
             raise XsanError(f"NVMe host {name} has the NQN {nqn}, but its name does not begin with {self._prefix}")
         if host["has_secret"] or parse_networks(host["networks"]) != networks:
-            if not (host["volumes"] or host["active"] or host["standby"]):
+            if not is_in_use(host):
                 self._cli.run("nvme", "host", "add", name, *options, "--replace")
             elif host["has_secret"]:
                 raise XsanError(f"NVMe host {name} is in use with a secret, which os-brick cannot pass")
