@@ -4,6 +4,7 @@
 //! The device needs no process of XSAN on this host afterwards.
 
 mod device;
+mod identity;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -11,18 +12,17 @@ use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
-use xsan_protocol::nvme::{UUID_BYTES, nqn_of, uuid_from, uuid_text};
 use xsan_protocol::proto::{AddNvmeHostRequest, NvmeExportStatus, NvmeHost, NvmeHostStatus, NvmePortal};
 
 pub use self::device::device_with;
 use self::device::release;
+use self::identity::{check_no_twin, controllers, is_live, record};
 use crate::{ClientError, ControlClient};
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
-const MULTIPATH: &str = "/sys/module/nvme_core/parameters/multipath";
+const PARAMETERS: &str = "/sys/module/nvme_core/parameters";
 /// Longest wait for a device to appear or to go, and the interval of the looks.
 const DEVICE_WAIT: Duration = Duration::from_secs(30);
 const DEVICE_CHECKED: Duration = Duration::from_millis(20);
@@ -73,32 +73,13 @@ fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
 pub struct Initiator {
     /// Its name in the cluster.
     name: String,
-    nqn: String,
-    id: String,
+    /// The caller has chosen that name.
+    is_named: bool,
+    /// That of nvme-cli.
+    own_nqn: Option<String>,
 }
 
 impl Initiator {
-    /// Takes the identity of nvme-cli if the host has one. Otherwise it follows from `name`, or from the host's name.
-    pub fn of_this_host(name: Option<&str>) -> Self {
-        let name = name.map(str::to_owned).or_else(|| line("/proc/sys/kernel/hostname")).unwrap_or_default();
-        let uuid_of = |text: &str| {
-            let halves = ["xsan-1", "xsan-2"]
-                .map(|salt| crc64(format!("{text}{salt}{text}").as_bytes()).to_le_bytes());
-            uuid_from(<[u8; UUID_BYTES]>::try_from(halves.as_flattened()).expect("two halves make a UUID"))
-        };
-        let own = line("/etc/nvme/hostnqn");
-        let nqn = own.clone().unwrap_or_else(|| nqn_of(&uuid_of(&name)));
-        // The kernel allows one id for each NQN.
-        let in_use = entries(CONTROLLERS).find(|one| line(one.join("hostnqn")).as_ref() == Some(&nqn));
-        let id = in_use
-            .and_then(|controller| line(controller.join("hostid")))
-            .or_else(|| own.and(line("/etc/nvme/hostid")));
-        let id = id
-            .or_else(|| Some(nqn.split_once(":uuid:")?.1.to_owned()))
-            .unwrap_or_else(|| uuid_text(&uuid_of(&nqn)));
-        Self { name, nqn, id }
-    }
-
     /// Exports a volume or snapshot to this host, connects the host, and waits for the device.
     pub async fn map(
         &self,
@@ -108,19 +89,13 @@ impl Initiator {
     ) -> Result<Mapped, MapError> {
         let can_authenticate = load_driver()?;
         let _no_disconnect = lock(File::lock_shared).await;
-        let name = match self.find(client).await? {
-            Some(known) => known.host.unwrap_or_default().name,
+        match self.find(client).await? {
+            Some(known) => self.check_name(&known)?,
             None => self.add(client, can_authenticate).await?,
-        };
-        if name != self.name {
-            // A tenant can add a host with any NQN, and knows the secret of that host.
-            return Err(unusable(
-                format!("the cluster has the NQN of this host, {}, under the name {name}", self.name),
-                "if you trust those who manage that NVMe host, confirm its name with --host; else delete it with xsan-cli nvme host delete",
-            ));
         }
-        let status = client.get_nvme_host(&name, true).await?;
-        let host = status.host.clone().unwrap_or_default();
+        let name = &self.name;
+        let status = check_no_twin(client, client.get_nvme_host(name, true).await?).await?;
+        let host = record(&status);
         if !host.secret.is_empty() && !can_authenticate {
             let problem = format!("NVMe host {name} has a secret, and this kernel cannot authenticate");
             return Err(unusable(
@@ -133,12 +108,12 @@ impl Initiator {
         if let Some(device) = earlier.filter(changes).and_then(|export| device_with(&export.uuid)) {
             blocking(move || release(&device, false)).await?;
         }
-        let exported = client.export_volume(volume, &name, read_only).await?;
+        let exported = client.export_volume(volume, name, read_only).await?;
         let uuid = exported.exports.first().map(|export| export.uuid.clone()).unwrap_or_default();
-        match self.connect(&status, &host, &uuid).await {
+        match self.connect(client, &status, &uuid).await {
             Ok((device, missing_paths)) => Ok(Mapped { device, host: exported, missing_paths }),
             Err(error) if earlier.is_some() => Err(error),
-            Err(error) => match client.unexport_volume(volume, &name).await {
+            Err(error) => match client.unexport_volume(volume, name).await {
                 Ok(_) => Err(error),
                 Err(_) => Err(error_keeps(&error)),
             },
@@ -154,24 +129,28 @@ impl Initiator {
         volume: &str,
         is_forced: bool,
     ) -> Result<bool, MapError> {
-        let Some(status) = self.find(client).await? else { return Ok(false) };
-        let name = status.host.as_ref().map_or("", |host| &host.name);
+        let Some(status) = self.find_with(client, volume).await? else { return Ok(false) };
+        let name = &record(&status).name;
         let export = status.exports.iter().find(|export| export.volume == volume);
         if let Some(device) = export.and_then(|export| device_with(&export.uuid)) {
             blocking(move || release(&device, is_forced)).await?;
         }
         if let Some(export) = export {
+            // The device would stay for such a path.
+            end_lost_paths(client, &status, |controller| leads_to_former(&status, controller)).await?;
             client.unexport_volume(volume, name).await?;
             wait_for(|| device_with(&export.uuid).is_none().then_some(())).await;
         }
-        let is_unused =
-            async || self.find(client).await.map(|now| now.is_some_and(|now| now.exports.is_empty()));
+        let is_unused = async || {
+            let hosts = client.list_nvme_hosts().await?;
+            Ok::<_, ClientError>(hosts.iter().any(|now| record(now).name == *name && now.exports.is_empty()))
+        };
         if is_unused().await?
             && let Some(_no_map) = lock(File::lock).await
             && is_unused().await?
         {
             // A tenant does not see the exports of others.
-            let controllers = self.controllers(&status.subsystem);
+            let controllers = controllers(&status);
             let is_other = |uuid: String| export.is_none_or(|ended| ended.uuid != uuid);
             let uuid_of = |namespace: PathBuf| line(namespace.join("uuid"));
             let has_others = controllers.iter().cloned().flat_map(entries).filter_map(uuid_of).any(is_other);
@@ -182,16 +161,13 @@ impl Initiator {
         Ok(export.is_some())
     }
 
-    /// This host in the cluster, with its exports.
-    pub async fn find(&self, client: &ControlClient) -> Result<Option<NvmeHostStatus>, ClientError> {
-        let is_this = |status: &NvmeHostStatus| status.host.as_ref().is_some_and(|host| host.nqn == self.nqn);
-        Ok(client.list_nvme_hosts().await?.into_iter().find(is_this))
-    }
-
     /// A kernel without authentication gets a host that is bound to its addresses instead.
-    async fn add(&self, client: &ControlClient, can_authenticate: bool) -> Result<String, MapError> {
-        let mut request =
-            AddNvmeHostRequest { name: self.name.clone(), nqn: self.nqn.clone(), ..Default::default() };
+    async fn add(&self, client: &ControlClient, can_authenticate: bool) -> Result<(), MapError> {
+        let mut request = AddNvmeHostRequest {
+            name: self.name.clone(),
+            nqn: self.nqn_for_new_host(),
+            ..Default::default()
+        };
         if !can_authenticate {
             let nodes = client.get_map_of_nodes().await?.nodes;
             request.networks = nodes
@@ -207,11 +183,12 @@ impl Initiator {
             Err(error) if error.code() == Code::AlreadyExists => {
                 // Another program on this host may have been faster.
                 if let Some(known) = self.find(client).await? {
-                    return Ok(known.host.unwrap_or_default().name);
+                    return self.check_name(&known);
                 }
                 let problem = format!(
                     "the cluster has an NVMe host {} with another NQN than this host's, {}",
-                    self.name, self.nqn
+                    self.name,
+                    self.nqn_for_new_host()
                 );
                 return Err(unusable(
                     problem,
@@ -227,30 +204,22 @@ impl Initiator {
             }
             added => drop(added?),
         }
-        Ok(self.name.clone())
-    }
-
-    fn controllers(&self, subsystem: &str) -> Vec<PathBuf> {
-        let has = |controller: &Path, file, value: &str| {
-            line(controller.join(file)).is_some_and(|found| found == value)
-        };
-        entries(CONTROLLERS)
-            .filter(|one| has(one, "subsysnqn", subsystem) && has(one, "hostnqn", &self.nqn))
-            .collect()
+        Ok(())
     }
 
     async fn connect(
         &self,
+        client: &ControlClient,
         status: &NvmeHostStatus,
-        host: &NvmeHost,
         uuid: &str,
     ) -> Result<(PathBuf, Vec<String>), MapError> {
+        let host = record(status);
         // These are from before the host was added again. The kernel would count them as paths, until they are refused.
         let is_refused = |controller: &PathBuf| {
             !host.secret.is_empty()
                 && line(controller.join("dhchap_secret")).is_some_and(|old| old != host.secret)
         };
-        disconnect(self.controllers(&status.subsystem).into_iter().filter(is_refused).collect()).await;
+        disconnect(controllers(status).into_iter().filter(is_refused).collect()).await;
         let mut missing = Vec::new();
         for portal in &status.portals {
             let options = self.options(portal, &status.subsystem, host);
@@ -264,7 +233,7 @@ impl Initiator {
                 missing.push(format!("{} at {} port {}: {error}", portal.node, portal.address, portal.port));
             }
         }
-        if self.controllers(&status.subsystem).is_empty() {
+        if controllers(status).is_empty() {
             let problem = if missing.is_empty() {
                 "no node serves NVMe".to_owned()
             } else {
@@ -275,30 +244,18 @@ impl Initiator {
                 "see xsan-cli health, dmesg here, and the logs of these nodes; a secure cluster must allow this host's network",
             ));
         }
-        self.end_former_paths(status).await;
+        let is_offered = |controller: &Path| {
+            let has = |key, value: &str| has_address_part(controller, key, value);
+            status
+                .portals
+                .iter()
+                .any(|one| has("traddr", &one.address) && has("trsvcid", &one.port.to_string()))
+        };
+        end_lost_paths(client, status, |controller| !is_offered(controller)).await?;
         let late = || {
             unusable("its device has not appeared", "see xsan-cli health and dmesg, and repeat the command")
         };
         Ok((wait_for(|| device_with(uuid).filter(|device| device.exists())).await.ok_or_else(late)?, missing))
-    }
-
-    /// Ends the lost paths to nodes that the host should not use any more, such as removed ones.
-    async fn end_former_paths(&self, status: &NvmeHostStatus) {
-        let is_live =
-            |controller: &PathBuf| line(controller.join("state")).is_some_and(|state| state == "live");
-        let is_offered = |controller: &PathBuf| {
-            let address = line(controller.join("address")).unwrap_or_default();
-            let has = |part: String| address.split(',').any(|found| found == part);
-            status
-                .portals
-                .iter()
-                .any(|one| has(format!("traddr={}", one.address)) && has(format!("trsvcid={}", one.port)))
-        };
-        let (live, mut lost): (Vec<_>, Vec<_>) =
-            self.controllers(&status.subsystem).into_iter().partition(is_live);
-        // The devices would go with their last path.
-        lost.retain(|controller| !live.is_empty() && !is_offered(controller));
-        disconnect(lost).await;
     }
 
     /// The kernel tries a lost path each second, for ever. Digests guard the data on its way.
@@ -312,11 +269,38 @@ impl Initiator {
             "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={},hostid={},ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=3,hdr_digest,data_digest{}",
             portal.address,
             portal.port,
-            self.nqn,
-            self.id,
+            host.nqn,
+            self.id_for(&host.nqn),
             String::from_iter(secrets)
         )
     }
+}
+
+fn has_address_part(controller: &Path, key: &str, value: &str) -> bool {
+    let address = line(controller.join("address")).unwrap_or_default();
+    address.split(',').any(|part| part.split_once('=') == Some((key, value)))
+}
+
+fn leads_to_former(status: &NvmeHostStatus, controller: &Path) -> bool {
+    status.former_portals.iter().any(|portal| has_address_part(controller, "traddr", portal))
+}
+
+/// Ends those of the lost paths that the host should not use any more, and tells the cluster.
+async fn end_lost_paths(
+    client: &ControlClient,
+    status: &NvmeHostStatus,
+    is_unwanted: impl Fn(&Path) -> bool,
+) -> Result<(), ClientError> {
+    let (live, mut lost): (Vec<_>, Vec<_>) = controllers(status).into_iter().partition(|one| is_live(one));
+    // The devices would go with their last path.
+    lost.retain(|controller| !live.is_empty() && is_unwanted(controller));
+    disconnect(lost).await;
+    if !status.former_portals.is_empty()
+        && !controllers(status).iter().any(|one| leads_to_former(status, one))
+    {
+        client.forget_nvme_paths(&record(status).name).await?;
+    }
+    Ok(())
 }
 
 async fn disconnect(controllers: Vec<PathBuf>) {
@@ -351,7 +335,9 @@ fn load_driver() -> Result<bool, MapError> {
         }
         _ => Ok(String::new()),
     })?;
-    if line(MULTIPATH).as_deref() != Some("Y") {
+    // Some kernels, as that of RHEL 10, have multipath without its switch.
+    let parameter = |name| line(Path::new(PARAMETERS).join(name));
+    if parameter("multipath").map_or_else(|| parameter("iopolicy").is_none(), |switch| switch != "Y") {
         return Err(unusable(
             "the kernel's multipath for NVMe is off, so a device would not outlast a node",
             "boot with nvme_core.multipath=Y",

@@ -100,7 +100,8 @@ impl<'a> ConnectView<'a> {
         let (host, record) = (HostView::of(status), status.host.as_ref());
         let secret = record.and_then(|host| unless_empty(&host.secret));
         let controller_secret = record.and_then(|host| unless_empty(&host.controller_secret));
-        let secrets = [("-S", secret), ("-C", controller_secret)]
+        // nvme-cli 1.16 cannot authenticate, and would take -S for --quiet.
+        let secrets = [("--dhchap-secret", secret), ("--dhchap-ctrl-secret", controller_secret)]
             .map(|(flag, secret)| secret.map(|secret| format!(" {flag} {secret}")));
         let secrets = String::from_iter(secrets.into_iter().flatten());
         let options = format!("-q {} -l -1 -c 1 -k 3{secrets}", quoted(host.nqn));

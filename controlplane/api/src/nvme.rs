@@ -33,6 +33,7 @@ handlers! {
     GetNvmeHost => |node, r, by| get_host(node, by, r).await;
     ListNvmeHosts => |node, _, by| list_hosts(node, by).await;
     DeleteNvmeHost => |node, r| delete_host(node, r).await;
+    ForgetNvmePaths => |node, r| forget_paths(node, r).await;
     ExportVolume => |node, r, by| export(node, by, r).await;
     UnexportVolume => |node, r| unexport(node, r).await;
 }
@@ -147,6 +148,7 @@ fn status(state: &ClusterState, host: &NvmeHost, by: &Admission, own: Option<IpA
         exports: host.volumes.iter().filter_map(export).collect(),
         subsystem: state.nvme().subsystem.clone(),
         portals: state.nvme().portals(state.map(), host.id, own, by.peer.via),
+        former_portals: host.former_portals(state.map()),
     }
 }
 
@@ -186,6 +188,18 @@ pub async fn delete_host(
     context.current().await?.nvme_host(&request.name).map_err(refused)?;
     context.propose(Command::RemoveNvmeHost(request)).await?;
     Ok(proto::DeleteNvmeHostReply {})
+}
+
+async fn forget_paths(
+    context: &Context,
+    request: proto::ForgetNvmePathsRequest,
+) -> Result<proto::ForgetNvmePathsReply, ApiError> {
+    let state = context.current().await?;
+    let portals = state.nvme_host(&request.name).map_err(refused)?.former_portals(state.map());
+    if !portals.is_empty() {
+        context.propose(Command::ForgetNvmePaths(request)).await?;
+    }
+    Ok(proto::ForgetNvmePathsReply { portals })
 }
 
 /// Whether a fence of the volume is not known everywhere yet.

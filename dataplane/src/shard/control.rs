@@ -551,6 +551,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     all.cores = all.cores.take().or(one.cores);
     all.nvme_problem += &one.nvme_problem;
     all.nvme_stranded.extend(one.nvme_stranded);
+    all.nvme_twins.extend(one.nvme_twins);
     all.searched = all.searched.min(one.searched);
     all.unfinished.extend(&one.unfinished);
     all.merge_backlog = all.merge_backlog.max(one.merge_backlog);

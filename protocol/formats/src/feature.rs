@@ -126,6 +126,8 @@ impl FeatureLevel {
     pub const MANY_SNAPSHOTS: Self = Self::WHOLE_COPIES;
     /// The cluster records guests, and restarts the protected ones. A managed save keeps its holds.
     pub const GUESTS: Self = Self::WHOLE_COPIES;
+    /// The cluster records the paths that an NVMe host has had since its start.
+    pub const NVME_PATHS: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

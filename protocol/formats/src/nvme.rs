@@ -4,9 +4,12 @@
 //!
 //! Source: NVM Express Base Specification 2.0, "NVMe Qualified Names", "Reservations" and "Secret Representation".
 
+mod paths;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+pub use self::paths::Arrival;
 use crate::checksum::crc64;
 use crate::ids::{FencingToken, NodeId};
 use crate::map::{ClusterMap, Volume};
@@ -160,10 +163,7 @@ impl NvmeTable {
         let mut left = Vec::from_iter(open.filter_map(|one| Some((map.nodes.get(&NodeId(one.node))?, one))));
         left.sort_by_cached_key(|(node, _)| {
             let is_own = own.is_some_and(|own| node.address == own || node.client_addresses.contains(&own));
-            // A CRC is linear, so it alone would give all hosts nearly the same order.
-            let rank = crc64(&[host.to_le_bytes(), node.id.0.to_le_bytes()].concat())
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            (!is_own, rank)
+            (!is_own, rank(host, node.id))
         });
         let (mut portals, mut domains) = (Vec::new(), BTreeSet::new());
         while portals.len() < PATHS && !left.is_empty() {
@@ -180,6 +180,11 @@ impl NvmeTable {
         }
         portals
     }
+}
+
+/// Spreads the hosts over the nodes. A CRC is linear, so it alone would give all hosts nearly the same order.
+fn rank(host: u32, node: NodeId) -> u64 {
+    crc64(&[host.to_le_bytes(), node.0.to_le_bytes()].concat()).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 /// Whether a text can be the NQN of a host. Linux takes its options apart at commas.

@@ -18,7 +18,7 @@ without_secret! {
     BackupPlan { name, volumes, repository, node, every_ms, keep }
     BeatKey { run }
     GuestProtection { priority, apart_from }
-    NvmeHost { id, name, nqn, networks, controllers, active, volumes }
+    NvmeHost { id, name, nqn, networks, controllers, active, volumes, first, paths, twins, steady }
     PeerToken {}
     TpmFiles {}
     Webhook { name }

@@ -293,6 +293,10 @@ cluster! {
     DeleteNvmeHost: Tenant changes Once, needs NVME "volumes can be exported by NVMe",
         tenant(name: host) -> whole,
         sdk[delete_nvme_host(name: &str)];
+    /// Records that a host has ended its paths to removed nodes. Returns the addresses of these.
+    ForgetNvmePaths: Tenant changes Repeatable, needs NVME_PATHS "the paths of NVMe hosts are recorded",
+        tenant(name: host) -> whole,
+        sdk[forget_nvme_paths(name: &str) -> Vec<String> = portals];
     /// Exports a volume or snapshot. Returns the host with this one export.
     ExportVolume: Tenant changes Repeatable, needs NVME "volumes can be exported by NVMe",
         tenant(volume: volume, host: host) -> filtered,

@@ -1,5 +1,7 @@
-//! NVMe over TCP, with the host of the harness. `linux` has the real driver.
+//! NVMe over TCP, with the host of the harness. `hosts` has the starts of hosts and their twins, and `linux` the real driver.
 
+#[path = "nvme/hosts.rs"]
+mod hosts;
 #[path = "nvme/linux.rs"]
 pub mod linux;
 
@@ -375,27 +377,6 @@ fn a_reservation_outlasts_its_path_and_a_preemption_fences_its_holder() {
         (1, 1, 1, 2),
         "type, registrants, holder and key"
     );
-}
-
-#[test]
-fn a_host_that_goes_on_after_a_power_failure_of_all_nodes_gets_no_flush() {
-    let (mut cluster, host, id) = start(NodeOptions::small());
-    let mut before = Controller::active(gateway(&cluster, 0), &host).unwrap();
-    before.io.write(id, PAGE as u64, &[1; PAGE]).unwrap();
-    cluster.kill_all().unwrap();
-    (0..3).for_each(|index| cluster.node_mut(index).start_after_boot().unwrap());
-    cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
-    let old = Identity { reconnects: true, ..host.clone() };
-    let mut continued = Controller::active(gateway(&cluster, 1), &old).unwrap();
-    // udev looks at the old device after a reconnect.
-    continued.io.read(id, 0, PAGE).unwrap();
-    (0..2).for_each(|_| assert_eq!(status_of(continued.io.flush(id)), Some(status::WRITE_FAULT)));
-    cluster.wait_finding("WRITES_LOST", "vm", true).unwrap();
-    drop(continued);
-    // A new device is searched for partitions first.
-    let mut new = Controller::active(gateway(&cluster, 2), &host).unwrap();
-    new.io.read(id, 0, PAGE).and_then(|_| new.io.flush(id)).unwrap();
-    cluster.wait_finding("WRITES_LOST", "vm", false).unwrap();
 }
 
 #[test]

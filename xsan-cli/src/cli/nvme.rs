@@ -7,6 +7,7 @@ use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::nvme::{ConnectView, ExportView, HostView};
 use xsan_common::config::size::Size;
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{AddNvmeHostRequest, NvmeHostStatus};
 
 use super::{NoQuestion, has_user, require, secret};
@@ -99,6 +100,13 @@ pub enum HostCommand {
     /// List the hosts and their paths, without their secrets
     #[command(after_help = "Example:\n  xsan-cli nvme host list")]
     List,
+    /// Record that a host has ended its paths to removed nodes. This ends the finding NVME_PATH_LEFT
+    #[command(after_help = "Example:\n  xsan-cli nvme host forget-paths web-7\n\n\
+        First end these paths on the host, with nvme disconnect -d. xsan-cli volume map does both steps.")]
+    ForgetPaths {
+        /// Name of the host
+        name: String,
+    },
     /// Delete a host that has no exports
     #[command(after_help = "Example:\n  xsan-cli nvme host delete web-7")]
     Delete {
@@ -129,6 +137,12 @@ pub async fn run(client: &ControlClient, command: NvmeCommand, as_json: bool) ->
                 format!("Host {host} is connected, and loses its unwritten data of {volume}. Unexport it?");
             ask_if_connected(client, (&volume, &host), yes, |_| true, &question).await?;
             let was_exported = client.unexport_volume(&volume, &host).await.about("volume", &volume)?;
+            let former = client.get_nvme_host(&host, false).await.ok().filter(|now| !now.active.is_empty());
+            if let Some(portal) = former.as_ref().and_then(|now| now.former_portals.first()) {
+                note(format_args!(
+                    "note: the device stays on {host}, and its readers hang, until you end the path to {portal} there with nvme disconnect -d"
+                ));
+            }
             Ok(match (as_json, was_exported) {
                 (true, _) => {
                     json(serde_json::json!({ "volume": volume, "host": host, "was_exported": was_exported }))
@@ -190,6 +204,16 @@ async fn run_host(client: &ControlClient, command: HostCommand, as_json: bool) -
             let all = client.list_nvme_hosts().await?;
             let views = Vec::from_iter(all.iter().map(HostView::of));
             Ok(if as_json { json(views) } else { hosts(&views) })
+        }
+        HostCommand::ForgetPaths { name } => {
+            let portals = client.forget_nvme_paths(&name).await.about(HOST, &name)?;
+            Ok(match (as_json, portals.is_empty()) {
+                (true, _) => json(serde_json::json!({ "name": name, "forgotten": portals })),
+                (false, true) => format!("{HOST} {name} has no path to a removed node"),
+                (false, false) => {
+                    format!("{HOST} {name} no longer counts as connected to {}", portals.join(", "))
+                }
+            })
         }
         HostCommand::Delete { name, .. } => {
             client.delete_nvme_host(&name).await.about(HOST, &name)?;

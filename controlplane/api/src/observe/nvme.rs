@@ -1,4 +1,4 @@
-//! Finds NVMe hosts that lack paths, and nodes that cannot serve them. Part of `health`.
+//! Finds NVMe hosts that lack paths or have wrong ones, and nodes that cannot serve them. Part of `health`.
 
 use std::collections::BTreeSet;
 
@@ -10,15 +10,47 @@ use super::survey::Survey;
 /// Returns the check, the object and the message of each finding.
 pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
     let (state, mut found, mut stranded) = (&survey.state, Vec::new(), BTreeSet::new());
-    let table = state.nvme();
+    let (table, mut twins) = (state.nvme(), BTreeSet::new());
     for (node, answer) in survey.answers.iter().filter(|_| !table.hosts.is_empty()) {
         let Some(data) = &answer.status.data else { continue };
         stranded.extend(data.nvme_stranded.iter().copied());
+        twins.extend(data.nvme_twins.iter().map(|twin| (twin.host, twin.address.as_str())));
         if !data.nvme_problem.is_empty() {
             found.push((
                 Check::NvmePortClosed,
                 format!("node {}", state.node_name(*node)),
                 data.nvme_problem.clone(),
+            ));
+        }
+    }
+    for host in &table.hosts {
+        let object = || format!("NVMe host {}", host.name);
+        let own = BTreeSet::from_iter(host.paths.iter().map(|path| path.address.as_str()));
+        // A machine whose address has changed is refused until its old controllers have ended.
+        let others = twins.iter().filter(|(id, _)| *id == host.id).map(|(_, address)| *address);
+        let others = Vec::from_iter(others.filter(|address| !own.contains(address)));
+        if !others.is_empty() && !own.is_empty() {
+            let (own, others) = (Vec::from_iter(own).join(", "), others.join(", "));
+            found.push((
+                Check::NvmeTwins,
+                object(),
+                format!("it is the machine at {own}, and {others} has its NQN too"),
+            ));
+        }
+        // Both were connected before the cluster recorded paths.
+        let rivals =
+            BTreeSet::from_iter(host.paths.iter().flat_map(|path| host.rivals_of(path, state.map())));
+        if !rivals.is_empty() && host.active.is_some() {
+            let message =
+                format!("it has connected from {}, and each can write", Vec::from_iter(rivals).join(", "));
+            found.push((Check::NvmeTwins, object(), message));
+        }
+        let former = host.former_portals(state.map());
+        if !former.is_empty() && host.active.is_some() {
+            found.push((
+                Check::NvmePathLeft,
+                object(),
+                format!("it has had a path to {}", former.join(", ")),
             ));
         }
     }

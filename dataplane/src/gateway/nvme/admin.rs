@@ -46,6 +46,10 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(4);
 /// lags by less than 2 s. So the event about namespaces is repeated at these times after a growth or an activation.
 const RESCANS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(5)];
 
+/// Linux makes a device only for an active path, but os-brick takes the UUID on any path for that device. So a standby lists
+/// a new namespace this much later.
+const STANDBY_LAG: Duration = Duration::from_secs(1);
+
 /// A kind of change that is reported to the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Event {
@@ -70,6 +74,9 @@ pub(super) struct Admin {
     seen: Cell<(MapVersion, u64)>,
     namespaces: RefCell<BTreeMap<u32, Shown>>,
     changed: RefCell<BTreeSet<u32>>,
+    /// The namespaces that were just exported, and are not listed yet, and the start of `STANDBY_LAG`.
+    withheld: RefCell<BTreeSet<u32>>,
+    withheld_ns: Cell<u64>,
     /// The start of `RESCANS`, and those that are still to come.
     rescans: Cell<(u64, &'static [Duration])>,
     portals: RefCell<Vec<NvmePortal>>,
@@ -104,6 +111,20 @@ impl Admin {
         let room = pages::LIST_MAX + 1 - all.len();
         all.extend(numbers.take(room));
         self.on_change(NAMESPACES);
+    }
+
+    fn withhold(&self, numbers: impl Iterator<Item = u32>) {
+        for number in numbers {
+            self.withheld.borrow_mut().insert(number);
+            self.withheld_ns.set(os::boottime_ns());
+        }
+    }
+
+    fn list_withheld(&self) {
+        let withheld = self.withheld.take();
+        if !withheld.is_empty() {
+            self.on_namespaces_changed(withheld.into_iter());
+        }
     }
 
     fn plan_rescans(&self) {
@@ -154,6 +175,12 @@ impl Queue {
                 return self.end_controller(End::Cluster);
             } else if host.active == Some(own) && host.is_served(&map) && !controller.is_active.load(SeqCst) {
                 controller.announced_in.store(map.version.0, SeqCst);
+                controller.is_first.store(host.first == Some(own), SeqCst);
+                if host.first == Some(own) && controller.lists_early.load(SeqCst) {
+                    controller.namespaces().iter().for_each(|namespace| namespace.state().on_new_device());
+                }
+                controller.active_ns.get_or_init(|| now_ns);
+                admin.list_withheld();
                 controller.is_active.store(true, SeqCst);
                 admin.on_change(PATH);
                 if !host.volumes.is_empty() {
@@ -163,6 +190,11 @@ impl Queue {
         }
         if admin.seen.replace((map.version, table.version)) != (map.version, table.version) {
             self.follow(admin, host, &table, &map);
+        }
+        if !host.is_served(&map) {
+            admin.withheld_ns.set(now_ns);
+        } else if age(&admin.withheld_ns) >= STANDBY_LAG {
+            admin.list_withheld();
         }
         self.send_events(admin);
     }
@@ -193,7 +225,10 @@ impl Queue {
         for (number, shown) in new.iter() {
             listed.entry(*number).or_insert_with(|| Namespace::new(shown.volume));
         }
+        admin.withheld.borrow_mut().retain(|number| new.contains_key(number));
         if !is_first {
+            let is_standby = !self.own().is_active.load(SeqCst);
+            admin.withhold(new.keys().copied().filter(|number| is_standby && !old.contains_key(number)));
             let numbers = old.keys().chain(new.keys()).copied();
             admin.on_namespaces_changed(numbers.filter(|number| old.get(number) != new.get(number)));
         }
@@ -239,7 +274,7 @@ impl Queue {
             (IDENTIFY, _) => fill(self.identify(admin, command)),
             (GET_LOG_PAGE, _) => fill(self.log_page(admin, command, room)),
             (SET_FEATURES, _) => self.set_feature(admin, command),
-            (GET_FEATURES, _) if command.0[40] == 0x81 => fill(Ok(self.own().host_id.to_vec())),
+            (GET_FEATURES, _) if command.0[40] == 0x81 => fill(Ok(self.own().path.host_id.clone())),
             (GET_FEATURES, _) => self.get_feature(admin, command.0[40]),
             // The result says that the command was not aborted.
             (ABORT, _) => Ok(1),
@@ -289,7 +324,14 @@ impl Queue {
             // A namespace of another host looks like an unused number.
             0 => Ok(namespaces.get(&id).map(pages::namespace).unwrap_or_default()),
             2 if id >= u32::MAX - 1 => Err(Status::INVALID_NAMESPACE),
-            2 => Ok(pages::list(namespaces.range(id + 1..).map(|(id, _)| *id))),
+            2 => {
+                if controller.ready_ns.get().is_none() {
+                    controller.lists_early.store(true, SeqCst);
+                    controller.has_multipath.store(true, SeqCst);
+                }
+                let later = namespaces.range(id + 1..).map(|(id, _)| *id);
+                Ok(pages::list(later.filter(|id| !admin.withheld.borrow().contains(id))))
+            }
             3 => namespaces.get(&id).map(pages::identifiers).ok_or(Status::INVALID_NAMESPACE),
             5 if is_nvm => Ok(Vec::new()),
             6 if is_nvm => Ok(pages::command_limits()),
@@ -321,6 +363,7 @@ impl Queue {
             }
             0x0c => {
                 let (namespaces, lists_them) = (admin.namespaces.borrow(), command.0[41] & 1 == 0);
+                controller.has_multipath.store(true, SeqCst);
                 pages::path(
                     admin.generation.get(),
                     controller.is_active.load(SeqCst),

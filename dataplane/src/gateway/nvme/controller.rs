@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use xsan_formats::ids::VolumeId;
-use xsan_formats::proto::NvmeReservationRequest;
+use xsan_formats::proto::{NvmePath, NvmeReservationRequest};
 
 use crate::disk::os;
 use crate::volume::request::SharedClient;
@@ -37,12 +37,21 @@ pub struct Controller {
     pub host_name: String,
     /// The revision of the host with which it was admitted.
     pub revision: u64,
-    pub host_id: [u8; 16],
+    /// That of its admin queue.
+    pub path: NvmePath,
     pub is_discovery: bool,
     /// Its admin queue is authenticated, and the host has enabled it. I/O queues may connect.
     pub is_enabled: AtomicBool,
-    /// Its host has not had it before. Linux reads the log of effects only at the first connect, not at a reconnect.
+    /// Its host has not had it before. From 5.9 on, Linux reads the log of effects at no reconnect.
     pub is_new: AtomicBool,
+    /// No earlier controller of its host has survived.
+    pub is_first: AtomicBool,
+    /// It has listed its namespaces before its first I/O queue, as SPDK does and Linux never.
+    pub lists_early: AtomicBool,
+    /// Its host has asked for the state of the path, or is not Linux. Other hosts would send I/O to an inaccessible one.
+    pub has_multipath: AtomicBool,
+    /// Its host waits for the answer to its first I/O queue. Linux 6.1 sends no keep-alive meanwhile.
+    pub is_held: AtomicBool,
     /// A bit for each connected I/O queue.
     pub queues: AtomicU32,
     /// When its first I/O queue was connected.
@@ -51,6 +60,7 @@ pub struct Controller {
     pub serial: OnceLock<u64>,
     /// It tells its host that its path is optimized.
     pub is_active: AtomicBool,
+    pub active_ns: OnceLock<u64>,
     /// The newest map whose namespaces the host may know. Other shards may get that map later.
     pub announced_in: AtomicU64,
     pub(super) ended: OnceLock<(End, u64)>,
@@ -68,14 +78,13 @@ pub struct Namespace {
 
 #[derive(Default)]
 pub struct NamespaceState {
-    has_read_start: bool,
     pub has_changed: bool,
     /// One flush has covered all groups, and so the writes of earlier paths.
     pub is_flushed: bool,
     /// The ledger of this process knows all unflushed writes of the host.
     is_settled: bool,
     /// The host has no write that was lost up to this map.
-    pub safe_in: u64,
+    safe_in: u64,
     /// Its last flush has failed because of a loss.
     pub is_failing: bool,
     /// The request that waits for the cluster.
@@ -124,17 +133,9 @@ impl Namespace {
 /// An export is marked when a group of its volume has lost unflushed writes (`NvmeExport::lost_in`).
 /// Flushes fail until a controller knows that the mark does not concern its host.
 impl NamespaceState {
-    pub const fn on_start_read(&mut self) {
-        self.has_read_start = true;
-    }
-
-    /// A host has a new device if a new controller reads the first page before it writes or flushes: it looks for
-    /// partitions. That read alone proves nothing, because udev repeats it after each reconnect.
-    pub const fn on_change(&mut self, lost_in: u64) {
-        if !self.has_changed && self.has_read_start {
-            (self.is_settled, self.safe_in) = (true, lost_in);
-        }
-        self.has_changed = true;
+    /// The host has shown that its device is new. That counts only before its first write or flush.
+    pub const fn on_new_device(&mut self) {
+        self.is_settled |= !self.has_changed;
     }
 
     /// All groups are flushed, and the ledger knows of no loss. Returns whether the flush succeeds.
@@ -145,6 +146,11 @@ impl NamespaceState {
         }
         self.is_settled
     }
+
+    /// Whether the host has no write that was lost up to the map `lost_in`.
+    pub const fn is_safe(&self, lost_in: u64) -> bool {
+        self.is_settled && !self.has_changed || lost_in <= self.safe_in
+    }
 }
 
 #[cfg(test)]
@@ -153,22 +159,18 @@ mod tests {
 
     #[test]
     fn a_loss_fails_the_flushes_of_a_host_that_goes_on_but_not_of_a_new_device() {
-        let mut continued = NamespaceState::default();
-        continued.on_change(7);
-        continued.on_start_read();
-        continued.on_change(7);
-        assert!(!continued.on_flushed(7) && !continued.on_flushed(7));
-        assert_eq!(continued.safe_in, 0);
+        let mut continued = NamespaceState { has_changed: true, ..NamespaceState::default() };
+        continued.on_new_device();
+        assert!(!continued.on_flushed(7) && !continued.on_flushed(7) && !continued.is_safe(7));
 
         let mut new = NamespaceState::default();
-        new.on_start_read();
-        new.on_change(7);
-        assert_eq!(new.safe_in, 7);
-        assert!(new.on_flushed(7));
+        new.on_new_device();
+        assert!(new.is_safe(7));
+        new.has_changed = true;
+        assert!(!new.is_safe(8), "the loss may have hit this write");
+        assert!(new.on_flushed(8) && new.is_safe(8));
 
-        let mut flushed_before = NamespaceState::default();
-        flushed_before.on_change(0);
-        assert!(flushed_before.on_flushed(0) && flushed_before.on_flushed(7));
-        assert_eq!(flushed_before.safe_in, 7);
+        let mut flushed_before = NamespaceState { has_changed: true, ..NamespaceState::default() };
+        assert!(flushed_before.on_flushed(0) && flushed_before.on_flushed(7) && flushed_before.is_safe(7));
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_common::host::random;
 use xsan_formats::error::Code;
 use xsan_formats::nvme::{DISCOVERY_NQN, Secret};
-use xsan_formats::proto::{NvmeHost, NvmeTable};
+use xsan_formats::proto::{NvmeController, NvmeHost, NvmePath, NvmeTable};
 use xsan_trust::{Peer, Proof, parse_network};
 
 use super::admin::Admin;
@@ -32,6 +32,8 @@ const PAGE_BYTES_MAX: usize = 128 * 1024;
 /// The wait for the present list of hosts, in a process that has just started or for a host that was just added.
 const TABLE_WAIT: Duration = Duration::from_secs(3);
 const TABLE_CHECKED: Duration = Duration::from_millis(10);
+/// The wait of a connect for an active path. That of a silent host or node has ended by then.
+const ACTIVE_WAIT: Duration = Duration::from_secs(12);
 
 /// A queue from its connect on.
 pub(super) struct Joining {
@@ -61,8 +63,8 @@ impl Session {
             Err(status) => Err(status),
         };
         let kind = (command.opcode() == Command::FABRICS).then_some(command.fabrics_type());
-        let (mut page, mut denial) = (Vec::new(), None);
-        let outcome = match (room, kind, queue.admin.get()) {
+        let (mut page, mut denial, had_joined) = (Vec::new(), None, queue.controller.get().is_some());
+        let mut outcome = match (room, kind, queue.admin.get()) {
             (Err(status), ..) => Err(status),
             (_, Some(CONNECT), _) if self.joining.is_none() => {
                 self.connect(&command, data).await.map_err(|(status, reason)| {
@@ -82,14 +84,74 @@ impl Session {
             _ if self.joining.is_some() => Err(Status::AUTHENTICATION_REQUIRED),
             _ => Err(Status::OUT_OF_SEQUENCE),
         };
+        if let Some(controller) = queue.controller.get().filter(|_| !had_joined && queue.id.get() != 0)
+            && let Err((status, reason)) = self.make_ready(controller).await
+        {
+            (outcome, denial) = (Err(status), Some(format!("host {}: {reason}", controller.host_name)));
+        }
         queue.answer(command.id(), outcome, Data::Page(page, room.unwrap_or(0))).await;
         if let Some(reason) = denial {
-            let guard = &queue.shared.options.guard;
-            guard.audit.refusal(&guard.trust.identify(&self.peer()), "NVMe", "", Code::Denied);
-            return Err(Closed::Denied(reason));
+            return Err(self.deny(reason));
         }
         queue.admin.get().inspect(|admin| queue.send_events(admin));
         Ok(())
+    }
+
+    pub fn deny(&self, reason: String) -> Closed {
+        let guard = &self.queue.shared.options.guard;
+        guard.audit.refusal(&guard.trust.identify(&self.peer()), "NVMe", "", Code::Denied);
+        Closed::Denied(reason)
+    }
+
+    /// The reason for the log, if the host has connected and has not proved its secret.
+    pub fn unproved(&self) -> Option<String> {
+        let name =
+            &self.joining.as_ref().filter(|_| self.queue.controller.get().is_none())?.controller.host_name;
+        Some(format!(
+            "host {name} is not authenticated: it has not proved its secret; it needs --dhchap-secret, and a kernel with CONFIG_NVME_HOST_AUTH"
+        ))
+    }
+
+    /// Offers a controller to the cluster, at its first I/O queue. Linux gives a new controller up if that queue is refused.
+    async fn make_ready(&self, controller: &Controller) -> Result<(), Refused> {
+        let (shared, path, table) = (&self.queue.shared, &controller.path, self.queue.shared.table());
+        let Some(host) = table.host(controller.host).filter(|_| controller.ready_ns.get().is_none()) else {
+            return Ok(());
+        };
+        controller.is_new.fetch_or(controller.lists_early.load(SeqCst) && host.has_other_id(path), SeqCst);
+        let (is_new, has_multipath) = (controller.is_new.load(SeqCst), controller.has_multipath.load(SeqCst));
+        if shared.target.refuses_twin(controller, host.arrival(path, is_new, &shared.volumes.map())) {
+            (shared.report_now)();
+            let reason = "another machine has its NQN; each needs its own /etc/nvme/hostnqn";
+            return Err((Status::INVALID_HOST, reason.to_owned()));
+        }
+        let single = |problem| {
+            (Status::BUSY, format!("it has no multipath, and {problem}; boot it with nvme_core.multipath=Y"))
+        };
+        // A second path would be a second device with the same UUID.
+        if !has_multipath && if is_new { host.active.is_some() } else { host.is_further(path) } {
+            return Err(single("a path already"));
+        }
+        controller.ready_ns.get_or_init(os::boottime_ns);
+        (shared.report_now)();
+        // Without multipath, Linux holds its I/O back only until this answer. With it, os-brick expects the device then.
+        let may_answer = || {
+            let is_elsewhere = |active: NvmeController| Some(&active.serial) != controller.serial.get();
+            let is_served = |host: &NvmeHost| {
+                host.is_served(&shared.volumes.map()) && host.active.is_some_and(is_elsewhere)
+            };
+            controller.is_active.load(SeqCst)
+                || has_multipath && (!is_new || shared.table().host(host.id).is_some_and(is_served))
+        };
+        controller.is_held.store(true, SeqCst);
+        let waiting = async {
+            while !may_answer() && controller.ended().is_none() {
+                monoio::time::sleep(TABLE_CHECKED).await;
+            }
+        };
+        _ = monoio::time::timeout(ACTIVE_WAIT, waiting).await;
+        controller.is_held.store(false, SeqCst);
+        if has_multipath || may_answer() { Ok(()) } else { Err(single("this path is not active yet")) }
     }
 
     fn peer(&self) -> Peer {
@@ -140,12 +202,12 @@ impl Session {
             return Err(refuse(Status::invalid_parameter(Connect::SUBSYSTEM_AT, true), &reason));
         }
         let controller = if connect.queue == 0 {
-            let (host_name, host_id) = (host.name.clone(), connect.host_id);
+            let [address, portal] = self.queue.ends.map(|end| end.to_string());
             let new = Controller {
                 host: host.id,
-                host_name,
+                host_name: host.name.clone(),
                 revision: host.revision,
-                host_id,
+                path: NvmePath { node: target.node.0, portal, address, host_id: connect.host_id.to_vec() },
                 is_discovery,
                 ..Controller::default()
             };
@@ -159,7 +221,8 @@ impl Session {
             ));
         } else {
             let takes = |one: &Arc<Controller>| {
-                (one.host_id, one.revision, one.is_discovery) == (connect.host_id, host.revision, false)
+                (one.revision, one.is_discovery) == (host.revision, false)
+                    && one.path.host_id == connect.host_id
                     && one.is_enabled.load(SeqCst)
                     && one.ended().is_none()
             };
@@ -229,9 +292,6 @@ impl Session {
             queue.review_admin(admin, os::boottime_ns());
         } else {
             self.receiver.grow(queue.shared.options.receive_bytes);
-            if controller.ready_ns.set(os::boottime_ns()).is_ok() {
-                (queue.shared.report_now)();
-            }
         }
         if let Some(watch) = self.receiver.stream().watch() {
             watch.note_plain("nvme");

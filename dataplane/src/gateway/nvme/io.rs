@@ -269,7 +269,7 @@ impl Queue {
         if needs == Use::Write && path.is_read_only {
             return if opcode == FLUSH { Ok(Data::None) } else { Err(Status::WRITE_PROTECTED.into()) };
         } else if needs == Use::Write && !used.has_changed.replace(true) {
-            used.namespace.state().on_change(path.lost_in);
+            used.namespace.state().has_changed = true;
         }
         if let Some(bytes) = bytes.filter(|_| path.has_limits) {
             let limit = used.throttle.wait(
@@ -353,8 +353,12 @@ impl Queue {
         length: usize,
         permit: &mut Option<Permit>,
     ) -> Result<Data, Stop> {
-        if offset < PAGE_SIZE as u64 && self.of_io().is_new.load(Relaxed) {
-            used.namespace.state().on_start_read();
+        // Linux looks for partitions on a new device. Before 5.9, it begins each reconnect like a first connect.
+        if offset < PAGE_SIZE as u64 && self.of_io().is_first.load(Relaxed) {
+            used.namespace.state().on_new_device();
+            if path.lost_in != 0 {
+                (self.shared.report_now)();
+            }
         }
         let permit = permit
             .insert(used.budget.admit(Slots::new(1, (offset % PAGE_SIZE as u64) as usize + length)).await);

@@ -111,10 +111,12 @@ pub fn namespace(shown: &Shown) -> Vec<u8> {
     let mut page = vec![0; 132];
     // NSZE, NCAP, NUSE
     [0, 8, 16].into_iter().for_each(|at| put::<8>(&mut page, at, shown.size_bytes >> SECTOR_SHIFT));
-    page[24] = 1 << 4; // NSFEAT: the preferred sizes below are valid
+    page[24] = 1 << 1 | 1 << 4; // NSFEAT: the atomic and the preferred sizes below are valid
     page[30] = 1; // NMIC: several controllers have it
     page[31] = u8::MAX; // RESCAP: all types
     page[33] = 0b1001; // DLFEAT: freed sectors read as zeroes, and a write of zeroes frees them
+    // NAWUN, NAWUPF, NABSN, NABSPF: a page is written whole or not at all. Linux takes that as the physical block size.
+    [34, 36, 40, 44].into_iter().for_each(|at| put::<2>(&mut page, at, sectors(PAGE_SIZE) - 1));
     put::<2>(&mut page, 46, sectors(BLOCK_SIZE)); // NOIOB
     // NPWG, NPWA, NPDG, NPDA
     [64, 66, 68, 70].into_iter().for_each(|at| put::<2>(&mut page, at, sectors(PAGE_SIZE) - 1));

@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use monoio::net::TcpStream;
@@ -152,6 +153,8 @@ pub(super) async fn serve(shared: &Rc<Shared>, socket: OwnedFd, peer: SocketAddr
     }
     queue.close();
     queue.end_controller(if matches!(end, Some(Ok(()))) { End::Host } else { End::Broken });
+    let unproved = session.unproved().filter(|_| !matches!(end, Some(Err(Closed::Denied(_)))));
+    let end = unproved.map(|reason| Err(session.deny(reason))).or(end);
     drop(session);
     let written = monoio::time::timeout(LAST_WRITE_WAIT, writer).await;
     queue.outbox.abort();
@@ -281,7 +284,8 @@ impl Queue {
     }
 
     pub fn end_controller(&self, reason: End) {
-        if self.controller.get().is_some_and(|controller| controller.end(reason)) {
+        if let Some(controller) = self.controller.get().filter(|controller| controller.end(reason)) {
+            self.shared.target.on_ended(controller, reason);
             (self.shared.report_now)();
         }
     }
@@ -331,7 +335,9 @@ impl Queue {
                 let has_grace = |(reason, since_ns)| {
                     reason == End::Host && self.id.get() == 0 && age(since_ns) < ADMIN_GRACE
                 };
-                controller.ended().is_some_and(|ended| is_stopping || !has_grace(ended))
+                // Linux notices no close of a queue that still connects.
+                let is_held = controller.is_held.load(SeqCst);
+                controller.ended().is_some_and(|ended| is_stopping || !has_grace(ended) && !is_held)
             }
         };
         if is_over {

@@ -64,7 +64,7 @@ impl Queue {
         }
         request.volume = used.volume.0;
         (request.serial, request.host_id) =
-            (*controller.serial.get().expect("it is active"), controller.host_id.to_vec());
+            (*controller.serial.get().expect("it is active"), controller.path.host_id.clone());
         // An export shows one outcome, so the requests of a controller take turns.
         let number = loop {
             if let slot @ None = &mut used.namespace.state().reservation {

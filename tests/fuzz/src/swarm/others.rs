@@ -108,12 +108,24 @@ fn of_nvme(own: &mut History) -> Option<Command> {
         2..5 => Command::UnexportVolume(UnexportVolume { volume: own.pick(&host.volumes)?, host: host.name }),
         5 => {
             let serial = own.state.nvme().gateway(NodeId(node)).map_or(0, |gateway| gateway.last_serial) + 1;
-            let open = vec![nvme_report::Open { serial, host: host.id, revision: host.revision }];
+            let portal = own.state.map().nodes[&NodeId(node)].address.to_string();
+            let address = own.word(&["192.0.2.1", "192.0.2.2"]);
+            let path = Some(proto::NvmePath { node, portal, address, host_id: vec![own.coin().into(); 16] });
+            let (is_new, is_steady) = (own.coin(), own.coin());
+            let open = vec![nvme_report::Open {
+                serial,
+                host: host.id,
+                revision: host.revision,
+                path,
+                is_new,
+                is_steady,
+            }];
             let report = Some(proto::NvmeReport { last_serial: serial, open, ..Default::default() });
             Command::ReportNvme(ReportNvme { node, incarnation, report })
         }
         6 => Command::EndNvmePaths(EndNvmePaths { nodes: vec![node] }),
         7 => Command::ConfirmNvme(ConfirmNvme { version: own.state.version().0 }),
+        _ if own.coin() => Command::ForgetNvmePaths(proto::ForgetNvmePathsRequest { name }),
         _ => Command::RemoveNvmeHost(proto::DeleteNvmeHostRequest { name }),
     })
 }

@@ -34,8 +34,13 @@ pub struct Host {
 impl Host {
     /// Boots the guest. Its `xsan-cli` asks any node of the cluster.
     pub fn start(cluster: &Cluster) -> Result<Self> {
+        Self::start_with(cluster, "host", "")
+    }
+
+    /// Like `start`, with the arguments of `boot`.
+    pub fn start_with(cluster: &Cluster, image: &str, parameters: &str) -> Result<Self> {
         let machine = "-accel tcg -cpu max -m 1024 -device virtio-net-pci,netdev=n,romfile=";
-        let mut host = Self::boot(cluster.directory(), "host", machine, "")?;
+        let mut host = Self::boot(cluster.directory(), image, machine, parameters)?;
         let nodes = Vec::from_iter(cluster.nodes().iter().map(|node| node.control.to_string())).join(",");
         host.run(&format!("export XSAN_ADDRESS={nodes}"))?;
         Ok(host)

@@ -3,10 +3,11 @@
 //! It does not authenticate. The guest of `guests::host` has the real driver.
 
 use std::io::{self, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use xsan_protocol::checksum::crc32c;
 use xsan_protocol::nvme::PORT;
 
@@ -26,6 +27,7 @@ pub mod status {
     pub const CAPACITY_EXCEEDED: u16 = 0x81;
     pub const NOT_READY: u16 = 0x82;
     pub const CONFLICT: u16 = 0x83;
+    pub const BUSY: u16 = 0x181;
     pub const INVALID_HOST: u16 = 0x184;
     pub const AUTHENTICATION_REQUIRED: u16 = 0x191;
     pub const WRITE_FAULT: u16 = 0x280;
@@ -75,6 +77,14 @@ pub struct Identity {
     pub has_digests: bool,
     /// Its controllers connect again after a failure, and so do not ask for the effects of commands.
     pub reconnects: bool,
+    /// It never asks for the state of a path.
+    pub lacks_multipath: bool,
+    /// The address from which it connects. `None`: the kernel chooses.
+    pub address: Option<IpAddr>,
+    /// It lists its namespaces before its first I/O queue.
+    pub is_spdk: bool,
+    /// A part of its Host Identifier.
+    pub process: u8,
 }
 
 impl Identity {
@@ -92,14 +102,7 @@ impl Identity {
             "0.0.0.0/0",
         ])?;
         let subsystem = added["subsystem"].as_str().unwrap_or_default().to_owned();
-        Ok(Self {
-            name: name.to_owned(),
-            nqn,
-            subsystem,
-            keep_alive_ms: 0,
-            has_digests: true,
-            reconnects: false,
-        })
+        Ok(Self { name: name.to_owned(), nqn, subsystem, has_digests: true, ..Self::default() })
     }
 
     /// Returns the number of the namespace.
@@ -113,6 +116,14 @@ pub fn gateway(cluster: &Cluster, index: usize) -> SocketAddr {
     SocketAddr::new(cluster.node(index).nbd.ip(), PORT)
 }
 
+fn connect_from(own: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket =
+        rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    rustix::net::bind(&socket, &SocketAddr::new(own, 0))?;
+    rustix::net::connect(&socket, &to)?;
+    Ok(socket.into())
+}
+
 pub struct Queue {
     stream: BufReader<TcpStream>,
     has_digests: bool,
@@ -123,7 +134,10 @@ pub struct Queue {
 impl Queue {
     /// Opens a connection, without a connect command.
     pub fn open(address: SocketAddr, has_digests: bool) -> io::Result<Self> {
-        let mut stream = TcpStream::connect(address)?;
+        Self::greet(TcpStream::connect(address)?, has_digests)
+    }
+
+    fn greet(mut stream: TcpStream, has_digests: bool) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
         let mut greeting = [0; 128];
@@ -140,7 +154,10 @@ impl Queue {
         queue: u16,
         controller: u16,
     ) -> Result<(Self, u32), NvmeError> {
-        let (mut this, mut data) = (Self::open(address, host.has_digests)?, vec![0; 1024]);
+        let stream =
+            host.address.map_or_else(|| TcpStream::connect(address), |own| connect_from(own, address))?;
+        let (mut this, mut data) = (Self::greet(stream, host.has_digests)?, vec![0; 1024]);
+        data[4] = host.process;
         data[..4].copy_from_slice(&crc32c(host.nqn.as_bytes()).to_le_bytes());
         data[16..18].copy_from_slice(&controller.to_le_bytes());
         data[256..][..host.subsystem.len()].copy_from_slice(host.subsystem.as_bytes());
@@ -264,6 +281,11 @@ impl Controller {
         admin.call(command(FABRICS, 0, &[0, 0x14, 0x46_0001]), &[], 0)?;
         if !host.reconnects {
             admin.call(command(2, 0, &[5 | 1023 << 16]), &[], 4096)?;
+        }
+        if host.is_spdk {
+            admin.call(command(6, 0, &[2]), &[], 4096)?;
+        } else if !host.lacks_multipath {
+            admin.call(command(2, 0, &[0x0c | 11 << 16]), &[], 48)?;
         }
         Ok(Self { admin, io: Queue::connect(address, host, 1, id as u16)?.0, id: id as u16 })
     }

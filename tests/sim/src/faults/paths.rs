@@ -51,7 +51,7 @@ impl World {
             (Some(known), _) => {
                 let listed = state.nvme().gateway(node).map_or(0, |gateway| gateway.last_serial);
                 let serial = listed.max(incarnation << 20) + 1;
-                let open = vec![Open { serial, host: known.id, revision: known.revision }];
+                let open = vec![Open { serial, host: known.id, revision: known.revision, ..Open::default() }];
                 let report = Some(NvmeReport { last_serial: serial, open, ..NvmeReport::default() });
                 Command::ReportNvme(ReportNvme { node: node.0, incarnation, report })
             }

@@ -1,11 +1,12 @@
 //! The NVMe driver of Linux goes on through every fault of every gateway. `nvme::linux` has the short form.
 
-use xsan_tests::cluster::RESYNC_DEADLINE;
-use xsan_tests::cluster::node::Part;
+use xsan_tests::cluster::node::{NodeOptions, Part};
+use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::faults::proxy::Proxy;
-use xsan_tests::load::nvme::gateway;
+use xsan_tests::guests::host::Host;
+use xsan_tests::load::nvme::{Controller, Identity, gateway};
 
-use crate::nvme::linux::{DEVICE, active_node, begin_load, end_load, grow, start, wait_for_writes};
+use crate::nvme::linux::{DEVICE, NQN, active_node, begin_load, end_load, grow, start, wait_for_writes};
 
 const STALL_SECONDS_MAX: f64 = 10.0;
 
@@ -14,7 +15,6 @@ fn ext4_and_fio_outlast_kills_pauses_a_restart_and_growth() {
     let (mut cluster, mut guest, connect) = start();
     guest.run(&format!("{connect} -g -G")).unwrap();
     begin_load(&mut guest);
-    // The oldest other path follows, so each fault meets all three gateways.
     for fault in [Part::Data, Part::All]
         .into_iter()
         .flat_map(|part| [(part, false), (part, true)])
@@ -83,22 +83,92 @@ fn a_mapped_volume_outlasts_the_removal_of_its_node() {
     cluster.add_nodes(1).unwrap();
     cluster.run(&format!("node remove {} --yes --wait", cluster.node(index).name)).unwrap();
     wait_for_writes(&mut guest);
+    cluster.wait_finding("NVME_PATH_LEFT", "web", true).unwrap();
     guest.wait("xsan-cli volume map vm --host web && [ \"$(cat /sys/class/nvme/*/state | xargs)\" = 'live live live' ]").unwrap();
+    cluster.wait_finding("NVME_PATH_LEFT", "web", false).unwrap();
+    end_load(&mut guest);
+}
+
+/// A cluster with the volume `vm` of two replicas, and a guest that it does not know.
+fn start_unknown(image: &str, parameters: &str) -> (Cluster, Host) {
+    let mut cluster = Cluster::prepare_switched(4, NodeOptions::small(), 1).unwrap();
+    cluster.add_nodes(3).unwrap();
+    cluster.create_volume("vm", "64MiB", 2).unwrap();
+    let guest = Host::start_with(&cluster, image, parameters).unwrap();
+    (cluster, guest)
+}
+
+/// A standby that had outlasted the loss took the read of `blkid` for a boot.
+fn only_a_new_device_can_flush_after_a_loss(image: &str) {
+    let (mut cluster, mut guest) = start_unknown(image, "");
+    // Linux 6.1 cannot authenticate, and does not know its address behind QEMU's NAT.
+    let nqn = Identity::add(&cluster, "web").unwrap().nqn;
+    guest.run(&format!("mkdir -p /etc/nvme; echo {nqn} > /etc/nvme/hostnqn")).unwrap();
+    let map = "xsan-cli volume map vm --host web";
+    let write = format!(
+        "for n in $(seq 0 15); do dd if=/dev/urandom of={DEVICE} bs=4k count=1 seek=$((n * 1024 + 1)) oflag=direct; done"
+    );
+    guest.run(map).unwrap();
+    for count in [2, 3] {
+        let active = active_node(&cluster);
+        let lost = Vec::from_iter((active..active + count).map(|index| index % 3));
+        guest.run(&write).unwrap();
+        cluster.kill_nodes(&lost).unwrap();
+        lost.iter().for_each(|index| cluster.node_mut(*index).start_after_boot().unwrap());
+        guest
+            .run(&format!("dd if={DEVICE} of=/dev/null bs=4k count=1 iflag=direct && ! sync {DEVICE}"))
+            .unwrap();
+        cluster.wait_finding("WRITES_LOST", "vm", true).unwrap();
+        guest.run(&format!("nvme disconnect-all && {map}")).unwrap();
+        // The path changes before the first write.
+        cluster.kill_data(active_node(&cluster)).unwrap();
+        guest.run(&format!("{write} && sync {DEVICE}")).unwrap();
+        cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    }
+}
+
+#[test]
+fn after_a_power_failure_of_all_replicas_only_a_new_device_can_flush() {
+    only_a_new_device_can_flush_after_a_loss("host");
+}
+
+#[test]
+fn the_usual_kernel_flushes_only_a_new_device_too() {
+    only_a_new_device_can_flush_after_a_loss("usual");
+}
+
+#[test]
+fn a_host_without_multipath_has_one_device_that_outlasts_its_reconnects() {
+    let (cluster, mut guest) = start_unknown("host", "NVME_CORE=multipath=N");
+    assert!(guest.try_run("xsan-cli volume map vm").unwrap().1.contains("nvme_core.multipath=Y"));
+    let added = cluster.cli_json(&["nvme", "host", "add", "web", "--nqn", NQN]).unwrap();
+    cluster.run("nvme export vm --host web").unwrap();
+    guest.run(&format!("{} -I {}", added["command"].as_str().unwrap(), &NQN[32..])).unwrap();
+    begin_load(&mut guest);
+    assert_eq!(guest.run("ls -d /sys/block/nvme* | wc -l").unwrap(), "1");
+    for _ in 0..3 {
+        let active = cluster.cli_json(&["nvme", "host", "show", "web"]).unwrap()["active"].clone();
+        cluster
+            .kill_data(cluster.nodes().iter().position(|node| active == node.name.as_str()).unwrap())
+            .unwrap();
+        wait_for_writes(&mut guest);
+    }
     end_load(&mut guest);
 }
 
 #[test]
-fn after_a_power_failure_of_all_nodes_only_a_new_device_can_flush() {
-    let (mut cluster, mut guest, _) = start();
-    guest.run("xsan-cli volume map vm --host web").unwrap();
-    let write = format!("dd if=/dev/urandom of={DEVICE} bs=4k count=1 seek=1 oflag=direct");
-    guest.run(&write).unwrap();
-    cluster.kill_all().unwrap();
-    (0..3).for_each(|index| cluster.node_mut(index).start_after_boot().unwrap());
-    // Like udev, this reads the start of the old device.
-    guest.run(&format!("dd if={DEVICE} of=/dev/null bs=4k count=1 iflag=direct && ! sync {DEVICE}")).unwrap();
-    cluster.wait_finding("WRITES_LOST", "vm", true).unwrap();
-    guest.run("nvme disconnect-all && xsan-cli volume map vm --host web").unwrap();
-    guest.run(&format!("{write} && sync {DEVICE}")).unwrap();
-    cluster.wait_finding("WRITES_LOST", "vm", false).unwrap();
+fn the_commands_of_a_twin_leave_the_volumes_of_its_original_alone() {
+    let (cluster, mut guest) = start_unknown("host", "");
+    let original = Identity::add(&cluster, "guest").unwrap();
+    let id = original.export(&cluster, "vm").unwrap();
+    let mut connected = Controller::active(gateway(&cluster, 0), &original).unwrap();
+    guest.run(&format!("mkdir -p /etc/nvme; echo {} > /etc/nvme/hostnqn", original.nqn)).unwrap();
+    for command in ["map vm", "unmap vm --force"] {
+        let refusal = guest.try_run(&format!("xsan-cli volume {command}")).unwrap().1;
+        assert!(refusal.contains("another machine at"), "{refusal}");
+    }
+    connected.io.write(id, 0, &[1; 512]).unwrap();
+    drop(connected);
+    let refusal = guest.try_run("hostname twin; xsan-cli volume unmap vm").unwrap().1;
+    assert!(refusal.contains("under the name guest"), "{refusal}");
 }

@@ -96,13 +96,15 @@ pub fn grow(cluster: &Cluster, guest: &mut Host) {
 #[test]
 fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
     let (cluster, mut guest, connect) = start();
-    let wrong = format!("{} -S $(nvme gen-dhchap-key -n {NQN})", connect.split(" -S ").next().unwrap());
+    let wrong =
+        format!("{} -S $(nvme gen-dhchap-key -n {NQN})", connect.split(" --dhchap-secret ").next().unwrap());
     guest.run(&format!("{wrong}; ! ls /sys/class/nvme/*/subsysnqn")).unwrap();
     assert!(
         cluster.node(0).log_text().unwrap().contains("host web is not authenticated: its secret is wrong")
     );
     guest.run(&connect).unwrap();
     begin_load(&mut guest);
+    assert_eq!(guest.run(&format!("blockdev --getss --getpbsz {DEVICE}")).unwrap(), "512\n4096");
     cluster.kill_data(active_node(&cluster)).unwrap();
     wait_for_writes(&mut guest);
     grow(&cluster, &mut guest);
@@ -131,7 +133,12 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
             "xsan-cli nvme unexport vm --host web && xsan-cli nvme host delete web && xsan-cli volume map vm",
         )
         .unwrap();
-    guest.run("[ $(cat /sys/class/nvme/*/state | grep -c live) = 3 ] && xsan-cli volume unmap vm").unwrap();
+    // An installation of nvme-cli makes a new NQN.
+    guest
+        .run("[ $(cat /sys/class/nvme/*/state | grep -c live) = 3 ] && echo nqn.new > /etc/nvme/hostnqn")
+        .unwrap();
+    guest.run("xsan-cli volume map vm && xsan-cli volume unmap vm | grep 'vm unmapped'").unwrap();
+    guest.run(&format!("! ls /sys/class/nvme/*/subsysnqn && echo {NQN} > /etc/nvme/hostnqn")).unwrap();
     stage(&cluster, &mut guest);
 }
 

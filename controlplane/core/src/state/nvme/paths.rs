@@ -8,17 +8,37 @@
 //! 4. The successor begins to serve.
 //!
 //! A gateway numbers its controllers. So a late report cannot bring an ended one back.
+//!
+//! Only one machine has controllers of a host (`xsan_formats::nvme::Arrival`).
 
 use std::collections::BTreeSet;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeId};
 use xsan_formats::limits::NVME_CONTROLLERS_MAX;
 use xsan_formats::map::{Durability, Volume};
-use xsan_formats::proto::{NvmeController, NvmeExport, NvmeGateway, NvmeHost};
+use xsan_formats::nvme::Arrival;
+use xsan_formats::proto::nvme_report::Open;
+use xsan_formats::proto::{
+    ForgetNvmePathsRequest, NvmeController, NvmeExport, NvmeGateway, NvmeHost, NvmePath,
+};
 
 use crate::state::command::{CommandError, ConfirmNvme, EndNvmePaths, Reply, ReportNvme};
 use crate::state::error::StateError;
 use crate::state::{ClusterState, Touched};
+
+/// The most paths, and the most twins, that the record of a host keeps.
+const REMEMBERED_MAX: usize = 2 * NVME_CONTROLLERS_MAX;
+
+fn remember<T: Clone + PartialEq>(list: &mut Vec<T>, new: &T) {
+    list.retain(|old| old != new);
+    list.push(new.clone());
+    list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
+}
+
+fn steady_of(host: &NvmeHost) -> Option<NvmeController> {
+    host.steady.filter(|steady| host.controllers.contains(steady))
+}
 
 impl ClusterState {
     /// The map that paths or reservations wait for, unless all data processes know it.
@@ -70,15 +90,12 @@ impl ClusterState {
         let is_closed =
             |one: &NvmeController| one.serial <= report.last_serial && !open.contains(&one.serial);
         self.nvme.end_controllers(|one| one.node == node.0 && is_closed(one), &mut self.nvme_edit(touched));
-        for new in report.open.iter().filter(|open| open.serial > listed && open.serial <= report.last_serial)
-        {
-            let controller = NvmeController { node: node.0, serial: new.serial };
-            let takes = |host: &NvmeHost| {
-                host.revision == new.revision && host.controllers.len() < NVME_CONTROLLERS_MAX
-            };
-            if self.nvme.host(new.host).is_some_and(takes) {
-                self.change_host(new.host, touched).controllers.push(controller);
+        for open in report.open.iter().filter(|open| open.serial <= report.last_serial) {
+            let controller = NvmeController { node: node.0, serial: open.serial };
+            if open.serial > listed {
+                self.list_controller(controller, open, touched);
             }
+            self.note_path(controller, open, touched);
         }
         for settled in &report.settled {
             let id = VolumeId(settled.volume);
@@ -93,6 +110,67 @@ impl ClusterState {
                 self.change_reservation(export.host, request, touched);
             }
         }
+        Ok(Reply::Done)
+    }
+
+    fn path_of<'a>(&self, open: &'a Open) -> Option<&'a NvmePath> {
+        open.path.as_ref().filter(|_| self.feature_level() >= FeatureLevel::NVME_PATHS)
+    }
+
+    /// Its gateway ends a controller that is left out.
+    fn list_controller(&mut self, controller: NvmeController, open: &Open, touched: &mut Touched) {
+        let takes = |host: &&NvmeHost| {
+            host.revision == open.revision && host.controllers.len() < NVME_CONTROLLERS_MAX
+        };
+        let Some(host) = self.nvme.host(open.host).filter(takes) else { return };
+        match self.path_of(open).map(|path| (path, host.arrival(path, open.is_new, &self.map))) {
+            // Two machines have connected at once. This one has a controller now, and will try it for ever.
+            Some((path, Arrival::Twin)) => {
+                return remember(&mut self.change_host(open.host, touched).twins, &path.address);
+            }
+            Some((path, Arrival::Starts)) => {
+                // The machine that had the host before may only be cut off.
+                let rivals = Vec::from_iter(host.rivals_of(path, &self.map).into_iter().map(str::to_owned));
+                let host = self.change_host(open.host, touched);
+                host.twins.retain(|twin| *twin != path.address);
+                rivals.iter().for_each(|rival| remember(&mut host.twins, rival));
+                (host.first, host.paths) = (Some(controller), Vec::new());
+            }
+            // The machine has another address now.
+            Some((path, Arrival::Joins)) if !host.has_address(&path.address) => {
+                let (former, mut paths) = (host.rivals_of(path, &self.map), host.paths.clone());
+                for old in paths.iter_mut().filter(|old| former.contains(old.address.as_str())) {
+                    old.address.clone_from(&path.address);
+                }
+                self.change_host(open.host, touched).paths = paths;
+            }
+            Some((_, Arrival::Joins)) | None => {}
+        }
+        self.change_host(open.host, touched).controllers.push(controller);
+    }
+
+    fn note_path(&mut self, controller: NvmeController, open: &Open, touched: &mut Touched) {
+        let host = self.nvme.host(open.host).filter(|host| host.controllers.contains(&controller));
+        let Some((host, path)) = host.zip(self.path_of(open)) else { return };
+        let is_preferred = || host.preferred_node(&self.map) == Some(NodeId(controller.node));
+        let returns = open.is_steady && steady_of(host).is_none() && is_preferred();
+        if !host.paths.contains(path) {
+            remember(&mut self.change_host(open.host, touched).paths, path);
+        }
+        if returns {
+            self.change_host(open.host, touched).steady = Some(controller);
+        }
+    }
+
+    pub(in crate::state) fn forget_nvme_paths(
+        &mut self,
+        forget: &ForgetNvmePathsRequest,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let host = self.nvme_host(&forget.name)?;
+        let (id, mut paths) = (host.id, host.paths.clone());
+        paths.retain(|path| !path.is_former(&self.map));
+        self.change_host(id, touched).paths = paths;
         Ok(Reply::Done)
     }
 
@@ -148,13 +226,13 @@ impl ClusterState {
         self.nvme.remove_gateways(&removed, &mut self.nvme_edit(touched));
     }
 
-    /// The controller that should serve. The active one gives way only if its node is about to stop.
+    /// The controller that should serve. The active one gives way to a steady one, or if its node is about to stop.
     fn wanted(&self, host: &NvmeHost) -> Option<NvmeController> {
-        host.active
-            .iter()
-            .chain(&host.controllers)
-            .copied()
-            .min_by_key(|one| self.nodes.avoids(NodeId(one.node)))
+        let is_elsewhere =
+            |steady: &NvmeController| host.active.is_none_or(|active| active.node != steady.node);
+        let steady = steady_of(host).filter(|one| is_elsewhere(one) && !self.nodes.avoids(NodeId(one.node)));
+        let others = host.active.iter().chain(&host.controllers).copied();
+        steady.or_else(|| others.min_by_key(|one| self.nodes.avoids(NodeId(one.node))))
     }
 
     /// Whether a host has the right active controller, and no path without one.
@@ -173,6 +251,7 @@ impl ClusterState {
             let since = self.await_map();
             let host = self.change_host(id, touched);
             host.controllers.retain(|controller| Some(*controller) != former);
+            host.steady.take_if(|steady| Some(*steady) == wanted);
             (host.active, host.active_since) = (wanted, since);
         }
     }

@@ -1,8 +1,10 @@
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, NodeId};
+use xsan_formats::nvme::Arrival;
 use xsan_formats::proto::nvme_export::Outcome;
 use xsan_formats::proto::nvme_report::Open;
 use xsan_formats::proto::nvme_reservation_request::Action;
-use xsan_formats::proto::{NvmeReport, NvmeReservationRequest};
+use xsan_formats::proto::{NvmeController, NvmePath, NvmeReport, NvmeReservationRequest};
 
 use super::*;
 use crate::sample;
@@ -61,6 +63,7 @@ fn report(
         serial,
         host,
         revision: state.nvme.host(host).unwrap().revision,
+        ..Open::default()
     });
     let report = NvmeReport {
         last_serial,
@@ -116,6 +119,96 @@ fn a_successor_serves_only_when_all_refuse_the_former_path_which_never_returns()
     let detach = command::Detach { volume: VM.0, node: 2, incarnation, name: token.0, is_forced: true };
     apply(&mut state, Command::Detach(detach));
     assert_eq!((state.nvme.hosts[0].active, path(&state, 1)), (None, None));
+}
+
+/// Reports one controller of host `a` at a node, from the machine 192.0.2.`machine`. Returns whether it is listed.
+fn connect(state: &mut ClusterState, (node, serial): (u32, u64), machine: u8, flags: &str) -> bool {
+    let portal = state.map.nodes[&NodeId(node)].address.to_string();
+    let open = Open {
+        serial,
+        host: 1,
+        revision: state.nvme.hosts[0].revision,
+        path: Some(NvmePath { node, portal, address: format!("192.0.2.{machine}"), host_id: vec![1] }),
+        is_new: flags.contains("new"),
+        is_steady: flags.contains("steady"),
+    };
+    let report = Some(NvmeReport { last_serial: serial, open: vec![open], ..NvmeReport::default() });
+    let incarnation = state.registered(NodeId(node)).unwrap().0;
+    assert_eq!(apply(state, Command::ReportNvme(ReportNvme { node, incarnation, report })), None);
+    state.nvme.hosts[0].controllers.contains(&NvmeController { node, serial })
+}
+
+fn end_all(state: &mut ClusterState) {
+    apply(state, Command::EndNvmePaths(EndNvmePaths { nodes: vec![1, 2, 3] }));
+}
+
+#[test]
+fn a_standby_that_outlasts_the_others_is_no_start() {
+    let mut state = with_hosts(&["a"]);
+    assert!(connect(&mut state, (1, 1), 1, "new") && connect(&mut state, (2, 1), 1, "new"));
+    report(&mut state, 1, 1, &[], &[]);
+    connect(&mut state, (2, 1), 1, "new");
+    let host = &state.nvme.hosts[0];
+    assert_eq!([host.first, host.active].map(|one| one.unwrap().node), [1, 2]);
+
+    let mut earlier = sample::at_level(&with_hosts(&["a"]), FeatureLevel::NVME);
+    assert!(connect(&mut earlier, (1, 1), 1, "new") && connect(&mut earlier, (2, 1), 2, "new"));
+    let host = &earlier.nvme.hosts[0];
+    assert!(host.first.is_none() && host.paths.is_empty(), "a node of 0.4.0 would have another state");
+}
+
+#[test]
+fn of_two_machines_that_connect_at_once_the_second_never_takes_over() {
+    let mut state = with_hosts(&["a"]);
+    assert!(connect(&mut state, (1, 1), 1, "new") && !connect(&mut state, (2, 1), 2, "new"));
+    end_all(&mut state);
+    assert!(!connect(&mut state, (2, 2), 2, "") && connect(&mut state, (1, 2), 1, ""));
+}
+
+#[test]
+fn a_node_with_the_nqn_of_another_machine_is_a_twin_on_its_own_gateway_too() {
+    let state = with_hosts(&["a"]);
+    let address_of = |node| state.map.nodes[&NodeId(node)].address.to_string();
+    let path = |node, address: &str| NvmePath {
+        node,
+        portal: address_of(node),
+        address: address.into(),
+        host_id: vec![],
+    };
+    let (own, second) = (address_of(1), address_of(2));
+    let neighbour = format!("{}.77", own.rsplit_once('.').unwrap().0);
+    for (old, new, is_twin) in [
+        (path(1, &own), path(2, &own), false),
+        (path(1, &own), path(2, &second), true),
+        (path(2, &neighbour), path(1, &own), true),
+        (path(1, "192.0.2.1"), path(1, "198.51.100.1"), true),
+        // One machine with a card in each subnet.
+        (path(1, "192.0.2.1"), path(2, "198.51.100.1"), false),
+    ] {
+        let host = NvmeHost {
+            paths: vec![old],
+            controllers: vec![NvmeController::default()],
+            ..NvmeHost::default()
+        };
+        assert_eq!(host.arrival(&new, true, &state.map) == Arrival::Twin, is_twin, "{host:?} {new:?}");
+    }
+}
+
+#[test]
+fn a_host_returns_to_its_first_node_when_that_is_steady_and_stays() {
+    let mut state = with_hosts(&["a"]);
+    let active = |state: &ClusterState| state.nvme.hosts[0].active.unwrap().node;
+    connect(&mut state, (2, 1), 1, "new");
+    connect(&mut state, (1, 1), 1, "new steady");
+    assert_eq!(active(&state), 2);
+    connect(&mut state, (2, 2), 1, "");
+    assert_eq!(active(&state), 1);
+    let maintenance = |on| Command::SetMaintenance(command::SetMaintenance { node: 2, on, force: true });
+    assert_eq!(apply(&mut state, maintenance(true)), None);
+    connect(&mut state, (2, 2), 1, "steady");
+    assert_eq!(active(&state), 1);
+    assert_eq!(apply(&mut state, maintenance(false)), None);
+    assert_eq!((active(&state), state.nvme.hosts[0].controllers.len()), (2, 1));
 }
 
 #[test]

@@ -239,13 +239,37 @@ fn nvme_hosts_without_enough_paths_and_closed_ports_are_reported() {
 
     let revision = state.nvme().hosts[0].revision;
     for (node, expected) in [(1, &[][..]), (2, &["NVME_ONE_PATH"]), (3, &[])] {
-        let open = (node != 2).then_some(proto::nvme_report::Open { serial: 1, host: 1, revision });
+        let portal = state.map().nodes[&NodeId(node)].address.to_string();
+        let path = Some(proto::NvmePath { node, portal, address: "192.0.2.1".into(), host_id: Vec::new() });
+        let open = proto::nvme_report::Open { serial: 1, host: 1, revision, path, ..Default::default() };
+        let open = (node != 2).then_some(open);
         let open = Vec::from_iter(open);
         let report = Some(proto::NvmeReport { port: 4420, last_serial: 1, open, ..Default::default() });
         let incarnation = state.registered(NodeId(node)).expect("it runs").0;
         state.apply(&Command::ReportNvme(ReportNvme { node, incarnation, report }));
         assert_eq!(codes(found(&state, answers(3, &[]))), expected, "node {node}");
     }
+
+    for (address, expected) in [("192.0.2.1", &[][..]), ("192.0.2.2", &["NVME_TWINS"])] {
+        let mut all = answers(3, &[]);
+        let data = all.get_mut(&NodeId(2)).and_then(|answer| answer.status.data.as_mut()).expect("it runs");
+        data.nvme_twins.push(proto::NvmeTwin { host: 1, address: address.into() });
+        assert_eq!(codes(found(&state, all)), expected);
+    }
+    let path = proto::NvmePath {
+        node: 2,
+        portal: "192.0.2.9".into(),
+        address: "192.0.2.1".into(),
+        host_id: Vec::new(),
+    };
+    let open =
+        proto::nvme_report::Open { serial: 2, host: 1, revision, path: Some(path), ..Default::default() };
+    let report =
+        Some(proto::NvmeReport { port: 4420, last_serial: 2, open: vec![open], ..Default::default() });
+    let incarnation = state.registered(NodeId(2)).expect("it runs").0;
+    state.apply(&Command::ReportNvme(ReportNvme { node: 2, incarnation, report }));
+    state.apply(&Command::EndNvmePaths(proto::command::EndNvmePaths { nodes: vec![2] }));
+    assert_eq!(codes(found(&state, answers(3, &[]))), ["NVME_PATH_LEFT"]);
 }
 
 #[test]
