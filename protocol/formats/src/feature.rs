@@ -128,6 +128,8 @@ impl FeatureLevel {
     pub const GUESTS: Self = Self::WHOLE_COPIES;
     /// The cluster records the paths that an NVMe host has had since its start.
     pub const NVME_PATHS: Self = Self::WHOLE_COPIES;
+    /// The service of a file system grants leases on directories, and its successor respects them.
+    pub const NAME_LEASES: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

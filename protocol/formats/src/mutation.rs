@@ -187,6 +187,9 @@ mutations! {
     ReopenUnconfirmed: "a client uses a new attachment of the data volume before its session is confirmed",
     TailUnzeroed: "a file grows across the old data behind its end",
     LockKeepsCache: "a client that gets a lock keeps its old knowledge of the file",
+    NameLeaseIgnored: "a name is removed while another client has a lease on its directory",
+    NameLeaseForgotten: "a new service ignores the leases on directories that the old one has granted",
+    RecalledAnswerKept: "a client caches a name whose answer the recall of its lease has overtaken",
 }
 
 thread_local! {

@@ -25,7 +25,7 @@ use crate::error::{Fault, Stop};
 use crate::keys;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{Done, FilesState, Inode, LateChange, Recalls, Refusal, SetInode, Time};
+use crate::proto::{Done, FilesState, Inode, LateChange, Refusal, SetInode, Time};
 use crate::sessions::Sessions;
 use crate::tables::Transaction;
 
@@ -145,7 +145,6 @@ pub(crate) fn execute(
         Asked::Publish(publish) => tree.publish(publish).map(Answer::Inode),
         Asked::ReleaseTokens(release) => tree.release_delegations(&release.inodes).map(done),
         Asked::Cut(cut) => tree.cut(cut).map(Answer::Cut),
-        Asked::Listen(_) => Ok(Answer::Recalls(Recalls { inodes: tree.sessions.take_recalls(session) })),
         Asked::SetLock(set) => tree.set_lock(set).map(Answer::Inode),
         Asked::TestLock(test) => tree.test_lock(test).map(Answer::Lock),
         Asked::MakeUnnamed(make) => {

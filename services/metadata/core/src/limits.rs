@@ -62,6 +62,10 @@ pub const PARKED_MAX: Duration = Duration::from_millis(500);
 pub const LEASE: Duration = Duration::from_millis(250);
 /// A new service waits this long before it serves. The slack covers the drift of two clocks.
 pub const TAKEOVER_WAIT: Duration = LEASE.saturating_add(Duration::from_millis(1));
+/// Longest lease on a directory.
+pub const NAME_LEASE_MAX: Duration = Duration::from_secs(10);
+/// After a recall, a directory gets no lease for this long. Hosts that take turns there then need few recalls.
+pub const NAME_LEASE_PAUSE: Duration = Duration::from_secs(2);
 /// Interval of a session's beats.
 pub const BEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A session that is silent for this long ends.

@@ -9,7 +9,7 @@ use crate::objects::{self, Cluster, Origin, notices};
 use crate::proto::allocate::Purpose;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{Done, Extent, Extents, Opened, Refusal, Release, Request};
+use crate::proto::{Done, Extent, Extents, Opened, Recalls, Refusal, Release, Request};
 use crate::sessions::{self, Sessions};
 use crate::tables::Transaction;
 use crate::{contents, files, space};
@@ -97,7 +97,8 @@ pub fn execute(
             Answer::Refusal(refusal)
         }
     };
-    if may_wait && asked.waits_after(&answer) {
+    let is_recalling = sessions.leases.take_recalling();
+    if may_wait && (is_recalling || asked.waits_after(&answer)) {
         return Ok(None);
     }
     // The gateway sends a busy request again, with the same number.
@@ -129,6 +130,11 @@ fn dispatch(
             .into());
         }
         Asked::Beat(beat) => return Ok(Answer::Confirmed(sessions.on_beat(txn, origin.session, beat)?)),
+        Asked::Listen(listen) => {
+            let confirmed = listen.confirmed.unwrap_or_default();
+            let names = sessions.leases.on_listen(origin.session, request.appointment, confirmed);
+            return Ok(Answer::Recalls(Recalls { inodes: sessions.take_recalls(origin.session), names }));
+        }
         Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
         // This is no `Stop`, which would undo the change.
         Asked::Evict(evict) if sessions.evict(txn, evict.session) => {
@@ -187,7 +193,7 @@ impl Asked {
         match self {
             Self::TakeToken(_) | Self::SetInode(_) | Self::SetAttribute(_) => answer.is_refusal(Code::Busy),
             Self::SetLock(set) => set.waits && answer.is_refusal(Code::RangeLocked),
-            _ => matches!(answer, Answer::Recalls(recalls) if recalls.inodes.is_empty()),
+            _ => matches!(answer, Answer::Recalls(recalls) if *recalls == Recalls::default()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The service of one object store, under one appointment: takes events, and returns actions.
 //!
 //! A request is carried out at once, in memory. Only its answer waits.
-//! A request for a delegation, a lock or a recall may be parked instead.
+//! A request for a delegation, a lock or a recall may be parked instead. So may the removal of a leased name.
 //! Parked requests are tried again in the order of arrival.
 //!
 //! Invariants
@@ -10,6 +10,7 @@
 //!   The volume refuses a fenced service, and a successor waits that long. So no answer is stale.
 //! - After a failed action the service is dropped. It never opens its volume again.
 
+mod caching;
 mod invariants;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,7 @@ use crate::objects::expiry::Sweep;
 use crate::objects::{Cluster, Origin, notices, tally};
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{self, Reply, Request};
+use crate::proto::{self, Caching, Reply, Request};
 use crate::requests::{Room, Terms, execute};
 use crate::sessions::{self, Ending, Sessions};
 use crate::tables::{Base, Changes, Tables, Transaction};
@@ -79,6 +80,7 @@ pub enum Action<C> {
 struct Waiting<C> {
     caller: C,
     answer: Answer,
+    caching: Option<Caching>,
     position: u64,
     arrived: Duration,
 }
@@ -250,6 +252,7 @@ impl<C> Service<C> {
 
     fn attempt(&mut self, now: Now, Parked { caller, request, arrived }: Parked<C>) -> Result<(), Fault> {
         let (mut txn, bytes_max) = (self.tables.begin(), self.log.change_bytes_max());
+        self.sessions.leases.advance(now.boot);
         let may_wait = now.boot < arrived + PARKED_MAX;
         let (unix_ms, is_read_only) = (now.unix_ms, self.snapshot_used.is_some());
         let terms = Terms {
@@ -265,7 +268,18 @@ impl<C> Service<C> {
             self.parked.push(Parked { caller, request, arrived });
             return Ok(());
         };
+        let has_cache = request.lease_ms != 0 && self.level >= FeatureLevel::NAME_LEASES;
+        let is_leased = match caching::searched(&request, &answer).filter(|_| has_cache) {
+            Some(directory) => self.sessions.lease(&mut txn, &request, directory)?,
+            None => false,
+        };
         let (changes, mut position) = txn.finish();
+        let caching = match has_cache {
+            true => {
+                caching::describe(&request, changes.as_ref(), position.max(self.log.position()), is_leased)?
+            }
+            false => None,
+        };
         match changes {
             Some(changes) => self.commit(changes),
             // The end of the session may not be in the log yet.
@@ -278,7 +292,7 @@ impl<C> Service<C> {
         if matches!(&answer, Answer::Quota(quota) if quota.is_counting) {
             self.reclaim.0 = self.reclaim.0.min(now.boot + STEP_PAUSE);
         }
-        self.waiting.push(Waiting { caller, answer, position, arrived: now.boot });
+        self.waiting.push(Waiting { caller, answer, caching, position, arrived: now.boot });
         Ok(())
     }
 
@@ -347,6 +361,7 @@ impl<C> Service<C> {
         while let Some((caller, request)) = self.early.pop_front_if(|_| now.boot >= self.serves_from) {
             self.on_request(now, caller, request)?;
         }
+        self.sessions.leases.advance(now.boot);
         for ending in self.sessions.fences(self.log.position()) {
             if Mutation::SessionUnfenced.is_on() {
                 self.on_fenced(ending.session)?;
@@ -385,7 +400,8 @@ impl<C> Service<C> {
         let is_logged = |one: &Waiting<C>| one.position <= logged || Mutation::AnsweredUnlogged.is_on();
         let is_leased = |one: &Waiting<C>| one.arrived < lease_end || Mutation::ServiceLeaseIgnored.is_on();
         for one in self.waiting.extract_if(.., |one| is_logged(one) && is_leased(one)) {
-            self.actions.push(Action::Answer(one.caller, Reply { position: logged, body: Some(one.answer) }));
+            let reply = Reply { position: logged, caching: one.caching, body: Some(one.answer) };
+            self.actions.push(Action::Answer(one.caller, reply));
         }
         if self.probe_sent.is_none() && !self.log.is_writing() && self.waiting.iter().any(is_logged) {
             self.probe_sent = Some(now);

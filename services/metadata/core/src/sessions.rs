@@ -2,12 +2,13 @@
 //!
 //! A silent session ends in steps
 //! 1. The log says that it is ending. From then on, all its requests are refused.
-//! 2. The control plane fences its node's attachment of the data volume.
+//! 2. Its leases on directories run out. Then the control plane fences its node's attachment of the data volume.
 //! 3. Its extents become dirty. Its pins, delegations and locks end.
 //!
 //! A gateway has its session confirmed after each open of the data volume. So none of its I/O follows step 2.
 
 mod invariants;
+mod leases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,9 +17,12 @@ use std::time::Duration;
 use xsan_formats::error::Code;
 use xsan_formats::mutation::Mutation;
 
+use self::leases::Leases;
 use crate::error::{Fault, Stop};
 use crate::keys::{self, REPEATS_BY_AGE, SESSIONS};
-use crate::limits::{PARKED_MAX, REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX};
+use crate::limits::{
+    NAME_LEASE_MAX, PARKED_MAX, REPEAT_WINDOW, REPLACED_SILENT_MAX, SESSION_SILENT_MAX, TAKEOVER_WAIT,
+};
 use crate::proto::{self, Beat, Confirmed, Lock, OpenSession, Refusal, Reply, Request, files_state, reply};
 use crate::tables::Transaction;
 use crate::{files, space};
@@ -84,6 +88,7 @@ impl Session {
 #[derive(Debug, Default)]
 pub struct Sessions {
     all: BTreeMap<u64, Session>,
+    pub leases: Leases,
     /// Something has happened that parked requests may wait for.
     is_stirred: bool,
 }
@@ -98,7 +103,9 @@ impl Sessions {
         let (mut sessions, mut from) = (Self::default(), Vec::new());
         while let Some((key, record)) = txn.first::<proto::Session>(SESSIONS, &from)? {
             let stage = if record.is_ending { Stage::Ending(txn.position() - 1) } else { Stage::Live };
-            sessions.add(keys::last_number(&key), record, stage, now);
+            let (id, length) = (keys::last_number(&key), Duration::from_millis(record.lease_ms.into()));
+            sessions.leases.inherit(id, now + TAKEOVER_WAIT, length);
+            sessions.add(id, record, stage, now);
             from = keys::behind(&key);
         }
         Ok(sessions)
@@ -124,16 +131,35 @@ impl Sessions {
             mount_point,
             mounted_path,
             store: object_store,
+            lease_ms: 0,
         };
-        let is_same = |session: &Session| open.request != 0 && session.record == record;
-        let earlier = self.all.iter().find(|(_, session)| is_same(session)).map(|(id, _)| *id);
-        let id = earlier.unwrap_or_else(|| txn.new_id());
-        txn.put(keys::with(SESSIONS, id), &record);
-        match self.all.get_mut(&id) {
-            Some(session) => session.heard = now,
-            None => self.add(id, record, Stage::Live, now),
+        let is_same = |session: &Session| {
+            open.request != 0 && proto::Session { lease_ms: 0, ..session.record.clone() } == record
+        };
+        if let Some((id, session)) = self.all.iter_mut().find(|(_, session)| is_same(session)) {
+            txn.put(keys::with(SESSIONS, *id), &session.record);
+            session.heard = now;
+            return *id;
         }
+        let id = txn.new_id();
+        txn.put(keys::with(SESSIONS, id), &record);
+        self.add(id, record, Stage::Live, now);
         id
+    }
+
+    /// Grants the lease that a request asks for, if possible. Its answer then waits until the log has the length.
+    pub fn lease(&mut self, txn: &mut Transaction, request: &Request, directory: u64) -> Result<bool, Fault> {
+        let (id, length) = (request.session, Duration::from_millis(request.lease_ms.into()));
+        if length > NAME_LEASE_MAX || !self.leases.grant(id, directory, length) {
+            return Ok(false);
+        }
+        let key = keys::with(SESSIONS, id);
+        if txn.get::<proto::Session>(&key)?.is_none_or(|record| record.lease_ms < request.lease_ms) {
+            let record = &mut self.all.get_mut(&id).expect("`hear` has found it").record;
+            record.lease_ms = request.lease_ms;
+            txn.put(key, record);
+        }
+        Ok(true)
     }
 
     /// Returns the sessions that have come with a snapshot. Their gateways cannot open this object store's volumes.
@@ -241,7 +267,7 @@ impl Sessions {
     }
 
     pub fn take_stirred(&mut self) -> bool {
-        std::mem::take(&mut self.is_stirred)
+        std::mem::take(&mut self.is_stirred) | self.leases.take_stirred()
     }
 
     /// Describes the mounts, and the other sessions that have files open.
@@ -294,7 +320,7 @@ impl Sessions {
     pub fn fences(&mut self, logged: u64) -> Vec<Ending> {
         let is_due =
             |session: &Session| matches!(session.stage, Stage::Ending(position) if position <= logged);
-        let due = self.all.iter_mut().filter(|(_, session)| is_due(session));
+        let due = self.all.iter_mut().filter(|(id, session)| is_due(session) && !self.leases.has_any(**id));
         due.map(|(id, session)| {
             session.stage = Stage::Fencing;
             Ending {
@@ -322,6 +348,7 @@ impl Sessions {
         txn.delete(keys::done_below(id));
         txn.delete(keys::with(SESSIONS, id));
         self.all.remove(&id);
+        self.leases.remove(id);
         self.stir();
         Ok(())
     }
@@ -360,7 +387,7 @@ pub fn keep_result(txn: &mut Transaction, request: &Request, body: &reply::Body)
     }
     txn.put(
         keys::with(&keys::results(session), request.number),
-        &Reply { position: 0, body: Some(body.clone()) },
+        &Reply { body: Some(body.clone()), ..Reply::default() },
     );
     Ok(())
 }

@@ -24,7 +24,7 @@ fn about(code: Code, name: &[u8]) -> Stop {
     Refusal::new(code, String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)])).into()
 }
 
-/// Refuses a request whose client has followed a name that is missing by now, or names another inode.
+/// Refuses a request whose mount, of release 0.4.0, has followed a name that no longer holds.
 pub fn check_assumed(txn: &Transaction, assumed: &[AssumedName]) -> Result<(), Stop> {
     let mut stale = Vec::new();
     for one in assumed {
@@ -66,9 +66,13 @@ impl Tree<'_, '_> {
     /// Gives a name to an inode, or takes it away. Does not count the links of that inode.
     ///
     /// A replaced name keeps its cookie, so that a listing in progress does not miss it.
+    /// The request waits while another session may have the earlier name in its cache.
     fn set_name(&mut self, directory: u64, name: &Bytes, inode: Option<&Inode>) -> Result<(), Stop> {
         let mut directory = self.directory(directory)?;
         let earlier = self.name(directory.id, name)?;
+        if earlier.is_some() && self.sessions.leases.recall(self.session, directory.id) {
+            return Err(refuse(Code::Busy, directory.id));
+        }
         let was_directory = self.named(directory.id, name)?.is_some_and(|earlier| earlier.is_directory());
         directory.links -= u32::from(was_directory);
         if inode.is_some_and(Inode::is_directory) {

@@ -13,8 +13,8 @@ use xsan_meta_core::proto::complete_upload::NamedPart;
 use xsan_meta_core::proto::deleted::Outcome;
 use xsan_meta_core::proto::list::Kind;
 use xsan_meta_core::proto::{
-    Allocate, Beat, BeginUpload, BucketName, CompleteUpload, Configure, Counts, Delete, Deletion, GetBucket,
-    List, LookUp, OpenSession, Part, Put, PutPart, Request, Stored, Value, Versioning, reply,
+    Allocate, Beat, BeginUpload, BucketName, Caching, CompleteUpload, Configure, Counts, Delete, Deletion,
+    GetBucket, List, LookUp, OpenSession, Part, Put, PutPart, Request, Stored, Value, Versioning, reply,
 };
 use xsan_meta_core::{Action, Call, Ending, Now, Service};
 
@@ -33,6 +33,8 @@ pub struct Harness {
     /// While this is set, the volume carries out no request.
     pub is_stalled: bool,
     pub answers: VecDeque<reply::Body>,
+    /// Of the last answer.
+    pub caching: Option<Caching>,
     pub fenced: Vec<u64>,
     pub session: u64,
     pub level: FeatureLevel,
@@ -69,6 +71,7 @@ impl Harness {
             now: Now { boot: TAKEOVER_WAIT, ..now },
             is_stalled: false,
             answers: VecDeque::new(),
+            caching: None,
             fenced: Vec::new(),
             session: 0,
             level,
@@ -103,7 +106,7 @@ impl Harness {
             let Some(action) = self.actions.pop_front_if(|_| !self.is_stalled) else { return };
             match action {
                 Action::Answer((), reply) => {
-                    self.position = reply.position;
+                    (self.position, self.caching) = (reply.position, reply.caching);
                     self.answers.extend(reply.body);
                 }
                 Action::Log(pieces) => {

@@ -7,6 +7,7 @@ mod check;
 mod expiry;
 mod files;
 mod harness;
+mod leases;
 mod limits;
 mod listings;
 mod locks;

@@ -26,7 +26,7 @@ fn two_clients() -> (Harness, u64, u64) {
 }
 
 impl Harness {
-    fn through<T>(&mut self, session: u64, work: impl FnOnce(&mut Self) -> T) -> T {
+    pub fn through<T>(&mut self, session: u64, work: impl FnOnce(&mut Self) -> T) -> T {
         let own = std::mem::replace(&mut self.session, session);
         let result = work(self);
         self.session = own;
@@ -34,7 +34,7 @@ impl Harness {
     }
 
     /// Sends a request that gets no answer yet.
-    fn park(&mut self, call: impl Call) {
+    pub fn park(&mut self, call: impl Call) {
         let request = self.request(call);
         self.service.on_request(self.now, (), request).unwrap();
         self.settle();
@@ -82,7 +82,7 @@ fn a_delegation_is_recalled_and_goes_to_the_waiting_client() {
         None
     );
     harness.through(other, |harness| harness.park(TakeToken { inode }));
-    assert_eq!(harness.call(Listen {}).unwrap().inodes, [inode]);
+    assert_eq!(harness.call(Listen::default()).unwrap().inodes, [inode]);
     harness.call(ReleaseTokens { inodes: vec![inode, inode + 1] }).unwrap();
     let Some(Body::Content(content)) = harness.answers.pop_front() else {
         panic!("the delegation has not moved")
@@ -103,7 +103,7 @@ fn a_change_of_attributes_follows_the_one_that_the_writer_holds_back() {
     let (mut harness, inode, other) = two_clients();
     let chmod = |permissions| SetInode { inode, permissions: Some(permissions), ..SetInode::default() };
     harness.through(other, |harness| harness.park(chmod(0o600)));
-    assert_eq!(harness.call(Listen {}).unwrap().inodes, [inode]);
+    assert_eq!(harness.call(Listen::default()).unwrap().inodes, [inode]);
     let change = Some(LateChange { set: Some(chmod(0o644)), time: None });
     harness.call(Publish { inode, change, releases_token: true, ..Publish::default() }).unwrap();
     assert!(matches!(harness.answers.pop_front(), Some(Body::Inode(_))));
