@@ -28,8 +28,14 @@ async fn fill(node: &Node, count: u64) -> Result<()> {
     let config = NodeConfig::load(&node.data_dir)?;
     let link = Link::new(&node.data_dir.join(META_SOCKET))?;
     let (cluster, mount_point) = (config.cluster_id().digest(), String::new());
-    let place =
-        Place { cluster, node: config.numeric_id.0, run: 0, mount_point, mounted_path: String::new() };
+    let place = Place {
+        cluster,
+        node: config.numeric_id.0,
+        run: 0,
+        mount_point,
+        mounted_path: String::new(),
+        cache: None,
+    };
     let gateway = Gateway::new(place, link.clone(), None, Arc::new(NbdSocket(config.cluster.nbd_socket())));
     tokio::spawn(async move { while link.report(None, Vec::new()).await.is_ok() {} });
     let files = gateway.file_system(NAME).await?;

@@ -109,6 +109,7 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         run,
         mount_point: String::new(),
         mounted_path: String::new(),
+        cache: None,
     };
     let guard = open_trust(&config)?;
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(&guard.trust);

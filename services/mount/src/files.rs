@@ -5,7 +5,7 @@
 //!
 //! - `args`, `background`: the command line, and the start of the process that stays
 //! - `requests`: the kernel's requests, which `paths`, `mounted` and `opened` carry out
-//! - `names`, `inodes`, `mappings`, `own_calls`: the things that the kernel has cached
+//! - `inodes`, `places`, `mappings`, `own_calls`: the things that the kernel has cached
 //! - `view`, `convert`: inodes, attributes, times and errors in the kernel's terms
 //! - `snapshots`: the hidden directories `.snap`
 //! - `space`: the free space of the cluster
@@ -16,11 +16,10 @@ mod convert;
 mod inodes;
 mod mappings;
 mod mounted;
-mod names;
 mod opened;
 mod own_calls;
-mod parents;
 mod paths;
+mod places;
 mod requests;
 mod snapshots;
 mod space;
@@ -43,19 +42,19 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xsan_client::{Disk, DiskError};
 use xsan_common::config::{ConfigError, Logging, NodeConfig};
+use xsan_common::host::clock;
 use xsan_common::logging::{self, LoggingError, output};
 use xsan_common::net::sockets::META_SOCKET;
 use xsan_common::process::exit;
 use xsan_meta_core::files::ROOT;
 use xsan_meta_core::proto::{FindName, GetInode, Refusal};
-use xsan_meta_gateway::{FileSystem, Gateway, Link, NbdSocket, Place};
+use xsan_meta_gateway::{CacheSettings, FileSystem, Gateway, Link, NbdSocket, Place};
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::objects::GATEWAY_OWNER;
 
 pub use args::Args;
 use args::Options;
 use mounted::Mounted;
-use names::Names;
 use view::View;
 
 use crate::kernel;
@@ -180,7 +179,7 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let result = runtime.block_on(async {
         let trust = crate::node::trust(&config)?;
-        let files = connect(&config, &trust, args, &directory).await?;
+        let files = connect(&config, &trust, args, options, &directory).await?;
         let served = async {
             if !is_seen_by_node(&config, &files).await {
                 let reason = "the node cannot see this process; give both one namespace of process ids";
@@ -196,7 +195,7 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
                 attributes_valid: options.attributes_valid,
             };
             let control = crate::node::client(&config, trust);
-            let mounted = Mounted::new(files.clone(), control, view, Names::new(options.names_valid)).await;
+            let mounted = Mounted::new(files.clone(), control, view).await;
             let mut fuse = Config::default();
             (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
             let device = attach(args.source(), &directory, options.flags).map_err(unusable)?;
@@ -228,9 +227,11 @@ async fn connect(
     config: &NodeConfig,
     trust: &xsan_trust::Trust,
     args: &Args,
+    options: &Options,
     directory: &Path,
 ) -> Result<FileSystem, Failure> {
-    let name = args.name();
+    // The answer to a lookup has attributes too.
+    let (name, length) = (args.name(), options.names_valid.min(options.attributes_valid));
     let link = Link::new(&config.cluster.data_dir.join(META_SOCKET))?.with_trust(trust);
     let place = Place {
         // This id outlasts a recovery, and so does the mount.
@@ -239,6 +240,7 @@ async fn connect(
         run: 0,
         mount_point: directory.to_string_lossy().into_owned(),
         mounted_path: args.path().flat_map(|name| ["/", name]).collect(),
+        cache: (length.as_millis() > 0).then_some(CacheSettings { length, clock: clock::since_boot }),
     };
     let volumes = Arc::new(NbdSocket(config.cluster.nbd_socket()));
     let (gateway, started) = (Gateway::new(place, link.clone(), None, volumes), Instant::now());

@@ -1,12 +1,12 @@
 //! The client of a file system, for xsan-mount and for the SDK's service. `files.proto` describes the calls.
 //!
-//! Names and attributes come from the service each time. Only open files have state here.
-//!
+//! - `cache` has the names and attributes that a mount has found. All other calls ask the service.
 //! - `handle` is one open of a file, and `table` has all open files of a session.
 //! - `open` is one open file, whose `state` has its extents in a `map`, and its unwritten data in `runs`.
 //! - `flush` writes that data to the volume and publishes it. `change` has the requests that need the delegation.
 //! - `room` decides whether a write may wait in memory, and `losses` reports those that were lost there.
 
+mod cache;
 mod change;
 mod flush;
 mod handle;
@@ -20,23 +20,28 @@ mod table;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use bytes::Bytes;
 use xsan_meta_core::Call;
+use xsan_meta_core::files::ACCESS_ACL;
 use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{
-    AssumedName, GetInode, Inode, Link, ListNames, MakeName, MakeUnnamed, Names, Refusal, Request,
-    SetAttribute, SetInode, Time, Unlink,
+    FindName, GetAttribute, GetInode, Inode, Link, ListNames, MakeName, MakeUnnamed, Names, Refusal,
+    SetAttribute, SetInode,
 };
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::limits::OBJECT_STORES_MAX;
 use xsan_protocol::proto::ObjectStore;
 
+pub(crate) use cache::Cache;
+pub use cache::CacheSettings;
 pub use handle::File;
 pub(crate) use table::Table;
 
 use self::room::Need;
-use crate::session::{Pin, ServiceClient, Session};
+use crate::session::{ServiceClient, Session};
 use crate::{Gateway, Result, lock};
 
 /// Users who look into snapshots leave so many object stores for backups and for new file systems.
@@ -54,13 +59,25 @@ pub struct FileSystem {
     on_change: OnChange,
     /// Its record at the time of its lookup.
     pub record: Arc<ObjectStore>,
-    assumed: Arc<[AssumedName]>,
-    hold: Option<Hold>,
 }
 
-/// While it lives, a file that a later lookup finds can still be opened after it has lost its last name.
-#[derive(Clone)]
-pub struct Hold(Arc<Pin>);
+/// The result of a lookup.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// It shows the unpublished writes too.
+    pub inode: Inode,
+    /// Its attributes may lack the changes that other clients have made in this time.
+    pub age: Duration,
+    /// For an open that follows.
+    pub sighting: Sighting,
+}
+
+/// A position at which a file still had its name. For about a second, a mount can open it even without that name.
+#[derive(Clone, Copy, Debug)]
+pub struct Sighting {
+    pub(crate) session: u64,
+    pub(crate) position: u64,
+}
 
 /// Runs work to its end, even if the caller is dropped. Half of it would leave a file in a wrong state.
 async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
@@ -70,14 +87,7 @@ async fn detach<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send 
 impl FileSystem {
     pub(crate) fn new(gateway: Gateway, client: Arc<ServiceClient>, record: ObjectStore) -> Self {
         let client = Arc::new(Mutex::new(client));
-        Self {
-            gateway,
-            client,
-            on_change: Arc::new(|_| ()),
-            record: Arc::new(record),
-            assumed: Arc::default(),
-            hold: None,
-        }
+        Self { gateway, client, on_change: Arc::new(|_| ()), record: Arc::new(record) }
     }
 
     fn client(&self) -> Arc<ServiceClient> {
@@ -148,22 +158,6 @@ impl FileSystem {
         Self { on_change: Arc::new(on_change), ..self }
     }
 
-    /// The same file system, whose calls act only while these names hold. Otherwise `Refusal::stale` has the others.
-    #[must_use]
-    pub fn assuming(&self, names: &[AssumedName], hold: Option<Hold>) -> Self {
-        Self { assumed: names.into(), hold, ..self.clone() }
-    }
-
-    /// Whether its calls depend on names.
-    pub fn assumes_names(&self) -> bool {
-        !self.assumed.is_empty()
-    }
-
-    /// Delays the removal of all files that lose their last name from now on.
-    pub async fn hold(&self) -> Result<Hold> {
-        Ok(Hold(Arc::new(self.session().await?.pin())))
-    }
-
     /// Keeps a session, so that the service knows this client also while it is idle.
     /// Returns if the file system is deleted, or the failover of a mirror has stopped it.
     pub async fn stay(&self) -> Refusal {
@@ -207,28 +201,58 @@ impl FileSystem {
     /// Sends a call that returns no inode and concerns no content, such as `Rename` or `GetQuota`.
     pub async fn call<C: Call>(&self, call: C) -> Result<C::Output> {
         let call = &call;
-        self.in_session(|session| async move { session.call_assuming(&self.assumed, call.clone()).await })
-            .await
+        self.in_session(|session| async move { session.call(None, call.clone()).await }).await
     }
 
-    /// Removes a name. Returns the time that its directory has got.
-    pub async fn unlink(&self, unlink: &Unlink) -> Result<Time> {
+    /// A snapshot never changes, so its service recalls no lease.
+    fn expect_leases(&self, session: &Arc<Session>) {
+        if session.cache.is_some() && !self.record.is_snapshot() {
+            Table::expect_leases(session);
+        }
+    }
+
+    /// Returns the inode that has a name now. A mount may find it in its cache.
+    pub async fn look_up(&self, directory: u64, name: &Bytes) -> Result<Found> {
         self.in_session(|session| async move {
-            let (time, assumed) = (crate::now(), self.assumed.to_vec());
-            session
-                .send(Request { time: Some(time), assumed, ..Request::default() }, unlink.clone())
-                .await
-                .map(|_| time)
+            let sighting = session.sighting();
+            let (inode, age) = match session.cache.as_ref().and_then(|cache| cache.find(directory, name)) {
+                Some(cached) => cached,
+                None => {
+                    self.expect_leases(&session);
+                    (session.call(None, FindName { directory, name: name.clone() }).await?, Duration::ZERO)
+                }
+            };
+            Ok(Found { inode: session.files.merge(inode), age, sighting })
         })
         .await
+    }
+
+    /// Returns an inode, and the age of its attributes.
+    ///
+    /// The kernel asks for them after each change, such as that of a directory by a create. That needs no request.
+    pub async fn attributes(&self, inode: u64) -> Result<(Inode, Duration)> {
+        let session = self.session().await?;
+        match session.cache.as_ref().and_then(|cache| cache.take_due(inode)) {
+            Some((inode, age)) => Ok((session.files.merge(inode), age)),
+            None => Ok((self.inode(GetInode { inode }).await?, Duration::ZERO)),
+        }
+    }
+
+    /// Returns an extended attribute. An ACL may come from the cache, because the kernel drops it with each lookup.
+    pub async fn attribute(&self, inode: u64, name: Bytes) -> Result<Bytes> {
+        let session = self.session().await?;
+        match session.cache.as_ref().filter(|_| name == ACCESS_ACL).and_then(|cache| cache.acl(inode)) {
+            Some(acl) => Ok(acl),
+            None => Ok(self.call(GetAttribute { inode, name }).await?.bytes),
+        }
     }
 
     /// Sends a call such as `FindName`, `GetInode`, `MakeName` or `Link`. The inode shows the unpublished writes too.
     pub async fn inode<C: Call<Output = Inode>>(&self, call: C) -> Result<Inode> {
         let call = &call;
-        self.in_session(|session| async move {
-            Ok(session.files.merge(session.call_assuming(&self.assumed, call.clone()).await?))
-        })
+        self.in_session(
+            |session| async move { Ok(session.files.merge(session.call(None, call.clone()).await?)) },
+        )
         .await
     }
 
@@ -249,6 +273,7 @@ impl FileSystem {
     /// Returns a page of a directory.
     pub async fn list(&self, list: ListNames) -> Result<Names> {
         self.in_session(|session| async move {
+            self.expect_leases(&session);
             let mut page = session.call(None, list).await?;
             for item in &mut page.items {
                 item.inode = item.inode.take().map(|inode| session.files.merge(inode));
@@ -291,10 +316,16 @@ impl FileSystem {
     /// # Errors
     /// 376 `FileStale`: it has no name any more.
     pub async fn open(&self, inode: u64) -> Result<File> {
+        self.open_sighted(inode, None).await
+    }
+
+    /// Like `open`. With a recent sighting, it succeeds even if the file has lost its last name since.
+    pub async fn open_sighted(&self, inode: u64, sighting: Option<Sighting>) -> Result<File> {
         self.in_session(|session| async move {
             let file = File::new(&session, inode, &self.on_change);
-            let is_held = self.hold.as_ref().is_some_and(|hold| Arc::ptr_eq(&hold.0.session, &session));
-            let stays = file.open.load(0, &self.assumed).await?.links > 0 || is_held;
+            // All beats from now on name the file.
+            let is_held = sighting.is_some_and(|sighting| session.still_has(sighting));
+            let stays = file.open.load(0).await?.links > 0 || is_held;
             // The service may remove a file without a name at any time, unless it was open before.
             if !file.open.is_protected.fetch_or(stays, Ordering::Relaxed) && !stays {
                 return Err(Refusal::new(Code::FileStale, format!("inode {inode}")));
@@ -318,12 +349,12 @@ impl FileSystem {
     async fn create_by(&self, make: impl Call<Output = Inode>) -> Result<(File, Inode)> {
         let this = self.clone();
         detach(async move {
-            let (make, on_change, assumed) = (&make, &this.on_change, &this.assumed);
+            let (make, on_change) = (&make, &this.on_change);
             this.in_session(|session| async move {
                 // Another client may remove the file before a beat names it.
                 let _pin = session.pin();
                 let number = session.files.begin_create();
-                let made = open::decide_assuming(&session, assumed, make.clone()).await;
+                let made = open::decide(&session, make.clone()).await;
                 let made = made.map(|inode| (File::new(&session, inode.id, on_change), inode));
                 session
                     .files

@@ -31,7 +31,7 @@ use xsan_protocol::objects::is_file_snapshot;
 use xsan_protocol::proto::{AccessKey, Catalog, CreateBucketRequest};
 
 pub use bucket::{Assumption, Bucket};
-pub use files::{File, FileSystem, Hold};
+pub use files::{CacheSettings, File, FileSystem, Found, Sighting};
 pub use link::Link;
 pub use reader::Reader;
 pub use route::LocalServices;
@@ -57,6 +57,8 @@ pub struct Place {
     pub mount_point: String,
     /// The directory that a mount shows; empty for the root.
     pub mounted_path: String,
+    /// `None`: each lookup asks the service.
+    pub cache: Option<CacheSettings>,
 }
 
 impl Place {

@@ -18,15 +18,13 @@ use xsan_common::host::random;
 use xsan_common::net::reconnect::Reconnecting;
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
-use xsan_meta_core::proto::{
-    AssumedName, Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply,
-};
+use xsan_meta_core::proto::{Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::StoreKind;
 
 pub use extents::Reservation;
 
-use crate::files::Table;
+use crate::files::{Cache, Sighting, Table};
 use crate::quotas::Account;
 use crate::route::Router;
 use crate::{DataVolume, Result, lock};
@@ -50,6 +48,7 @@ pub struct ServiceClient {
 pub struct Session {
     pub id: u64,
     pub files: Table,
+    pub cache: Option<Cache>,
     object_store: u64,
     router: Arc<Router>,
     state: Mutex<State>,
@@ -65,6 +64,10 @@ struct State {
     unanswered: BTreeSet<u64>,
     /// The newest position that a reply has named.
     position: u64,
+    /// That position at the last beat. A mount confirms no later one, so an open still finds the file of its lookup.
+    aged: u64,
+    /// The newest position that a beat has confirmed.
+    confirmed: u64,
     last_pin: u64,
     pins: BTreeMap<u64, Pinned>,
 }
@@ -218,6 +221,8 @@ impl Session {
             last_number: 0,
             unanswered: BTreeSet::new(),
             position,
+            aged: position,
+            confirmed: 0,
             last_pin: 0,
             pins: BTreeMap::new(),
         };
@@ -225,6 +230,7 @@ impl Session {
         Self {
             id,
             files: Table::default(),
+            cache: router.place.cache.map(Cache::new),
             object_store: client.id,
             router,
             state,
@@ -275,38 +281,34 @@ impl Session {
         Pin { session: Arc::clone(self), number }
     }
 
+    /// The sighting for a lookup that begins after this call.
+    pub fn sighting(&self) -> Sighting {
+        Sighting { session: self.id, position: lock(&self.state).position }
+    }
+
+    /// Whether no beat so far lets the service remove the file of that lookup.
+    pub fn still_has(&self, sighting: Sighting) -> bool {
+        sighting.session == self.id && lock(&self.state).confirmed <= sighting.position
+    }
+
     async fn beat(&self) -> Result<()> {
         let mut beat = Beat::default();
         {
-            let state = lock(&self.state);
-            beat.position = state.position;
+            let state = &mut *lock(&self.state);
+            let aged = std::mem::replace(&mut state.aged, state.position);
+            beat.position = if self.router.place.is_mount() { aged } else { state.position };
             for pinned in state.pins.values() {
                 match *pinned {
                     Pinned::Since(position) => beat.position = beat.position.min(position),
                     Pinned::Content(content) => beat.pinned.push(content),
                 }
             }
+            state.confirmed = state.confirmed.max(beat.position);
         }
+        self.cache.iter().for_each(Cache::purge);
         self.files.describe(&mut beat);
-        self.files.on_changed(self.exchange(Request::default(), beat).await?.changed);
+        self.files.on_changed(self.exchange(None, beat).await?.changed);
         Ok(())
-    }
-
-    /// Sends a request, and gives up after `Place::patience`. A change still goes on then.
-    ///
-    /// # Errors
-    /// 358 `SessionEnded` only if the request has not acted. 5 `Timeout` if it may have.
-    pub async fn call<C: Call>(self: &Arc<Self>, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
-        self.send(Request { bucket, ..Request::default() }, call).await
-    }
-
-    /// Like `call`. The service refuses it with 376 `FileStale` unless these names still hold.
-    pub async fn call_assuming<C: Call>(
-        self: &Arc<Self>,
-        assumed: &[AssumedName],
-        call: C,
-    ) -> Result<C::Output> {
-        self.send(Request { assumed: assumed.to_vec(), ..Request::default() }, call).await
     }
 
     /// The account of a bucket, or else of the session's file system.
@@ -320,17 +322,20 @@ impl Session {
         link.quotas.account("file system", &store.name)
     }
 
-    /// Like `call`, with the conditions and the time of `about`.
-    pub(crate) async fn send<C: Call>(self: &Arc<Self>, about: Request, call: C) -> Result<C::Output> {
-        if let Some(account) = self.account(about.bucket.as_ref().map(|bucket| bucket.name.as_str())) {
+    /// Sends a request, and gives up after `Place::patience`. A change still goes on then.
+    ///
+    /// # Errors
+    /// 358 `SessionEnded` only if the request has not acted. 5 `Timeout` if it may have.
+    pub async fn call<C: Call>(self: &Arc<Self>, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
+        if let Some(account) = self.account(bucket.as_ref().map(|bucket| bucket.name.as_str())) {
             Box::pin(account.admit(call.clone().into())).await?;
         }
         if !C::NEEDS_NUMBER {
-            let answer = timeout(self.router.place.patience(), self.exchange(about, call)).await;
+            let answer = timeout(self.router.place.patience(), self.exchange(bucket, call)).await;
             return answer.unwrap_or_else(|_| Err(self.router.absent(self.object_store)));
         }
         let session = Arc::clone(self);
-        self.detached(async move { session.exchange(about, call).await }).await
+        self.detached(async move { session.exchange(bucket, call).await }).await
     }
 
     /// Runs work to its end, even if the caller is dropped or gives up.
@@ -350,9 +355,18 @@ impl Session {
         lock(&self.state).unanswered.len() >= CHANGES_MAX
     }
 
-    async fn exchange<C: Call>(&self, about: Request, call: C) -> Result<C::Output> {
-        let (body, time) = (Some(call.into()), about.time.or_else(|| Some(crate::now())));
-        let mut request = Request { store: self.object_store, session: self.id, time, body, ..about };
+    async fn exchange<C: Call>(&self, bucket: Option<BucketName>, call: C) -> Result<C::Output> {
+        let body = call.into();
+        let cached = self.cache.as_ref().map(|cache| cache.begin(&body));
+        let mut request = Request {
+            store: self.object_store,
+            session: self.id,
+            bucket,
+            time: Some(crate::now()),
+            lease_ms: self.cache.as_ref().map_or(0, Cache::lease_ms),
+            body: Some(body),
+            ..Request::default()
+        };
         {
             let mut state = lock(&self.state);
             if state.has_ended {
@@ -366,6 +380,7 @@ impl Session {
         }
         let number = request.number;
         let answered = self.router.send(request).await.inspect_err(|_| self.end())?;
+        cached.into_iter().for_each(|cached| cached.on_reply(&answered.reply));
         {
             let mut state = lock(&self.state);
             state.unanswered.remove(&number);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+use xsan_meta_core::limits::NAME_LEASE_MAX;
 use xsan_protocol::objects::is_file_snapshot;
 
 use super::Failure;
@@ -27,9 +28,9 @@ const FLAGS: [(&str, &str, libc::c_ulong); 5] = [
     ("noexec", "exec", libc::MS_NOEXEC),
     ("sync", "async", libc::MS_SYNCHRONOUS),
 ];
-/// The default time for which the kernel keeps names and attributes, and the longest.
+/// The default time for which names and attributes are cached, and the longest.
 const CACHE_TIME: Duration = Duration::from_secs(1);
-const CACHE_TIME_MAX: Duration = Duration::from_secs(10);
+const CACHE_TIME_MAX: Duration = NAME_LEASE_MAX;
 /// Options that mean nothing here: those of fstab, and those that a remount takes from the kernel's table.
 /// Reads never change the time of access.
 const IGNORED: [&str; 13] = [

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
@@ -15,13 +16,13 @@ use bytes::Bytes;
 use fuser::Notifier;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 use xsan_meta_core::files::{KIND, SYMLINK, attribute_flag};
 use xsan_meta_core::proto::{GetInode, Inode};
-use xsan_meta_gateway::{File, FileSystem};
+use xsan_meta_gateway::{File, FileSystem, Sighting};
 
-use super::names::Entry;
 use super::own_calls;
+use super::places::Entry;
 use super::view::View;
 use crate::signals;
 
@@ -31,7 +32,7 @@ pub const LABEL: &[u8] = b"security.selinux";
 pub const ALL_PAGES: Range<u64> = 0..0;
 /// The reply that has shown a change gets this lead. The kernel discards attributes that an invalidation overtakes.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// Another call may have the lock of the directory, and wait for the service.
+/// The call that waits, or another one, may have the lock of the directory.
 const MOVE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -48,6 +49,8 @@ struct Known {
     shown_plain: Option<Instant>,
     /// The last attributes of a directory or a symbolic link. The service drops these with their name.
     last: Option<Box<Inode>>,
+    /// That of its last lookup.
+    sighting: Option<Sighting>,
     /// The session of its last open; 0: none.
     session: u64,
     /// It was opened otherwise than for appending, so the kernel may have pages.
@@ -74,8 +77,8 @@ pub struct Inodes {
     notifier: OnceLock<Notifier>,
     files: FileSystem,
     view: View,
-    /// The threads for whose `rename` a name is being moved.
-    moving: watch::Sender<Vec<u32>>,
+    /// The directories whose names are being moved, each behind the thread that has found it.
+    moving: watch::Sender<Vec<(u32, u64)>>,
 }
 
 impl Inodes {
@@ -147,17 +150,14 @@ impl Inodes {
         })
     }
 
-    /// Whether a program may have a descriptor of an inode. The kernel opens pipes and devices without a request.
-    pub fn may_be_open(&self, inode: u64) -> bool {
-        let is_opened_here = |mode| [libc::S_IFREG, libc::S_IFDIR, libc::S_IFLNK].contains(&(mode & KIND));
-        self.known().get(&inode).is_none_or(|known| known.handles > 0 || !is_opened_here(known.mode_bits))
+    pub fn on_sighted(&self, inode: u64, sighting: Sighting) {
+        if let Some(known) = self.known().get_mut(&inode) {
+            known.sighting = Some(sighting);
+        }
     }
 
-    /// Counts a handle of a directory that begins, with 1, or ends, with -1.
-    pub fn count_directory(&self, inode: u64, handles: i32) {
-        if let Some(known) = self.known().get_mut(&inode) {
-            known.handles = known.handles.saturating_add_signed(handles);
-        }
+    pub fn sighting(&self, inode: u64) -> Option<Sighting> {
+        self.known().get(&inode)?.sighting
     }
 
     /// Whether an inode may have one of these bits in its mode.
@@ -175,43 +175,30 @@ impl Inodes {
         let _ = spawn_blocking(move || notifier.inval_inode(number, offset, length)).await;
     }
 
-    /// Returns when the kernel no longer uses these names. The caller may hold a lock that it needs to drop one early.
-    pub async fn drop_names(&self, names: Vec<(Entry, Instant)>) {
-        for ((directory, name), end) in names {
-            let (Some(notifier), directory) = (self.notifier.get().cloned(), self.view.number(directory))
-            else {
-                return;
-            };
-            let dropped = spawn_blocking(move || notifier.inval_entry(directory, OsStr::from_bytes(&name)));
-            let _ = timeout_at(end.into(), dropped).await;
-        }
-    }
-
     /// Helps `rename` with a directory that another host has moved.
     ///
     /// The kernel cannot move its old name under the locks of that call. It fails with ESTALE, and repeats it once.
     /// So this process looks the new name up in between. If it cannot, it drops the old one, unless that is in use.
-    pub fn on_moved(self: &Arc<Self>, old: Entry, new: Entry) {
-        let (Some(notifier), this, thread) =
-            (self.notifier.get().cloned(), Arc::clone(self), signals::caller())
-        else {
-            return;
-        };
-        self.moving.send_modify(|threads| threads.push(thread));
+    pub fn on_moved(self: &Arc<Self>, inode: u64, old: Entry, new: Entry) {
+        let Some(notifier) = self.notifier.get().cloned() else { return };
+        let (this, moved) = (Arc::clone(self), (signals::caller(), inode));
+        self.moving.send_modify(|all| all.push(moved));
         spawn_blocking(move || {
             let view = &this.view;
-            if own_calls::look_up(&view.directory, view.number(new.0).0, view.generation, &new.1).is_err() {
+            let found = own_calls::look_up(&view.directory, view.number(new.0).0, view.generation, &new.1);
+            if found.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
                 let _ = notifier.inval_entry(view.number(old.0), OsStr::from_bytes(&old.1));
             }
-            this.moving.send_modify(|threads| threads.retain(|other| *other != thread));
+            this.moving.send_modify(|all| all.retain(|other| *other != moved));
         });
     }
 
-    /// Lets the repetition of such a call wait for that, before it takes its locks again.
-    pub async fn await_moved(&self) {
-        let is_done = |threads: &Vec<u32>| !threads.contains(&signals::caller());
-        let is_moving = !is_done(&self.moving.borrow());
-        if is_moving && signals::walks_one_of_two() {
+    /// Lets the repetition of such a call wait for that, on its way to the directories whose locks it takes again.
+    pub async fn await_moved(&self, found: &Inode) {
+        let caller = signals::caller();
+        let is_done =
+            |all: &Vec<(u32, u64)>| all.iter().all(|(thread, moved)| *thread != caller || *moved == found.id);
+        if found.is_directory() && !is_done(&self.moving.borrow()) {
             let _ = timeout(MOVE_WAIT, self.moving.subscribe().wait_for(is_done)).await;
         }
     }
@@ -255,7 +242,7 @@ impl Inodes {
             let _refreshing = refreshing.lock().await;
             if this.known().get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.is_stale)) {
                 this.invalidate(inode, Some(ALL_PAGES)).await;
-                if this.may_be_open(inode) {
+                if this.known().get(&inode).is_none_or(|known| known.handles > 0) {
                     this.resize(inode).await;
                 } else if let Some(known) = this.known().get_mut(&inode) {
                     // The next open still has to correct the size.

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::FileHandle;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use xsan_client::ControlClient;
 use xsan_meta_core::Call;
@@ -15,17 +15,15 @@ use xsan_meta_core::files::{ACCESS_ACL, attribute_flag};
 use xsan_meta_core::limits::{DOT_DOT_COOKIE, PAGE_ITEMS_MAX};
 use xsan_meta_core::proto::names::Item;
 use xsan_meta_core::proto::{
-    GetAttribute, GetInode, GetQuota, Inode, ListAttributes, ListNames, Quota, SetAttribute, SetInode,
+    GetInode, GetQuota, Inode, ListAttributes, ListNames, Quota, SetAttribute, SetInode,
 };
 use xsan_meta_gateway::FileSystem;
 use xsan_protocol::objects::file_system_of;
 
 use super::convert::{Error, Result};
 use super::inodes::Inodes;
-use super::names::Names;
 use super::opened::Opened;
-use super::parents::Parents;
-use super::paths::Ends;
+use super::places::Places;
 use super::snapshots::{self, Snapshots};
 use super::space::Space;
 use super::view::View;
@@ -40,17 +38,14 @@ pub struct Mounted {
     pub files: FileSystem,
     pub view: View,
     pub inodes: Arc<Inodes>,
-    pub names: Names,
-    /// Shared by the removals and renames in flight, until `names` has their result.
-    pub renaming: RwLock<()>,
+    pub places: Places,
     pub opened: Opened,
-    pub parents: Parents,
     pub snapshots: Snapshots,
     pub space: Space,
     /// The released handles whose locks have not ended yet, each behind its inode.
     pub unlocking: watch::Sender<BTreeSet<(u64, u64)>>,
-    /// The number of names to ask for, without and with attributes. fuser does not tell the size of the kernel's buffer.
-    page_items: [AtomicU32; 2],
+    /// The number of names to ask for. fuser does not tell the size of the kernel's buffer.
+    page_items: AtomicU32,
 }
 
 /// Local file systems know no other attributes.
@@ -67,25 +62,22 @@ pub fn caller_has_group(gid: u32) -> bool {
 }
 
 impl Mounted {
-    pub async fn new(files: FileSystem, control: ControlClient, view: View, names: Names) -> Arc<Self> {
+    pub async fn new(files: FileSystem, control: ControlClient, view: View) -> Arc<Self> {
         let inodes = Arc::new(Inodes::new(files.clone(), view.clone()));
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
         let snapshots = Snapshots::new(files.clone(), control.clone(), view.path.len());
         let space = Space::new(control, file_system_of(&files.record.name)).await;
-        let page_items = [PAGE_SLACK; 2].map(AtomicU32::new);
         Arc::new(Self {
             files,
             view,
             inodes,
-            names,
-            renaming: RwLock::default(),
+            places: Places::default(),
             opened: Opened::default(),
-            parents: Parents::default(),
             snapshots,
             space,
             unlocking: watch::Sender::default(),
-            page_items,
+            page_items: AtomicU32::new(PAGE_SLACK),
         })
     }
 
@@ -93,10 +85,6 @@ impl Mounted {
     pub async fn present(&self, mut inode: Inode) -> Result<Inode> {
         if !snapshots::owns(inode.id) && self.inodes.is_outdated(&inode) {
             inode = self.files.inode(GetInode { inode: inode.id }).await?;
-        }
-        if inode.links == 0 {
-            // The kernel would refuse a `link` from one of these names itself.
-            self.inodes.drop_names(self.names.void(inode.id, true)).await;
         }
         Ok(inode)
     }
@@ -111,32 +99,24 @@ impl Mounted {
         if snapshots::owns(inode) {
             return Ok((self.snapshots.inode(inode).await?, self.view.attributes_valid));
         }
-        let (began, is_named) = (Instant::now(), self.names.may_lead_to(inode));
-        let get = self.parents.get(inode, self.view.attributes_valid, self.inode(GetInode { inode }));
+        let get = async {
+            let (found, age) = self.files.attributes(inode).await?;
+            Ok((self.present(found).await?, self.view.attributes_valid.saturating_sub(age)))
+        };
         let found = match self.inodes.last(inode).filter(|_| inode == self.view.root) {
             Some(last) => timeout(ROOT_WAIT, get).await.unwrap_or(Ok((last, Duration::ZERO))),
             None => get.await,
         };
-        self.names.on_delayed(inode, began);
         match (found, self.inodes.last(inode)) {
             // As on a local file system, a working directory outlasts its removal.
             (Err(Error(libc::ESTALE)), Some(last)) => Ok((Inode { links: 0, ..last }, Duration::ZERO)),
-            // `link` has followed a stale name already. Its request must arrive, so that the call is repeated.
-            (Ok((found, _)), _) if found.links == 0 && is_named && signals::is_linking() => {
-                Ok((Inode { links: 1, ..found }, Duration::ZERO))
-            }
             (found, _) => found,
         }
     }
 
-    /// The request for `chmod` is also that for `fchmod`, which the kernel does not repeat.
-    fn ends_of<'a>(&self, inode: &'a [u64; 1]) -> Option<Ends<'a>> {
-        (!self.inodes.may_be_open(inode[0])).then(|| Ends::inodes(inode))
-    }
-
     /// `set` is `None` if only the size changes.
     pub async fn set_attributes(
-        self: &Arc<Self>,
+        &self,
         inode: u64,
         size: Option<(u64, Option<FileHandle>)>,
         set: Option<SetInode>,
@@ -145,17 +125,13 @@ impl Mounted {
         if let Some((size_bytes, handle)) = size {
             let file = match handle {
                 Some(handle) => self.opened.to_resize(handle, size_bytes)?,
-                None => self.open_to_truncate(inode).await?,
+                None => self.open(inode).await?,
             };
             file.set_size(size_bytes).await?;
             self.inodes.on_written(&file);
         }
         let Some(set) = set else { return self.inode(GetInode { inode }).await };
-        let changed = match self.ends_of(&[inode]).filter(|_| size.is_none()) {
-            Some(ends) => self.on_path(ends, |files| async move { files.set_inode(set).await }).await?,
-            None => self.files.set_inode(set).await?,
-        };
-        self.present(changed).await
+        self.present(self.files.set_inode(set).await?).await
     }
 
     /// Returns the quota that counts an inode.
@@ -166,8 +142,8 @@ impl Mounted {
     }
 
     /// Returns the names behind a cookie, with `.` and `..`.
-    pub async fn list(&self, directory: u64, after: u64, with_attributes: bool) -> Result<Vec<Item>> {
-        let limit = self.page_items[usize::from(with_attributes)].load(Ordering::Relaxed);
+    pub async fn list(&self, directory: u64, after: u64) -> Result<Vec<Item>> {
+        let limit = self.page_items.load(Ordering::Relaxed);
         let list = ListNames { directory, after, limit };
         let page = match snapshots::owns(directory) {
             true => self.snapshots.list(list).await,
@@ -186,23 +162,12 @@ impl Mounted {
             cookie,
             inode: Some(Inode { id, ..this.clone() }),
         };
-        let mut items: Vec<Item> =
-            dots.into_iter().filter(|(_, cookie, _)| *cookie > after).map(dot).collect();
-        for mut item in page.items {
-            if let Some(inode) = item.inode.take_if(|_| with_attributes) {
-                match self.present(inode).await {
-                    Err(Error(libc::ESTALE)) => continue,
-                    inode => item.inode = Some(inode?),
-                }
-            }
-            items.push(item);
-        }
-        Ok(items)
+        Ok(dots.into_iter().filter(|(_, cookie, _)| *cookie > after).map(dot).chain(page.items).collect())
     }
 
     /// The kernel has taken `count` of the `offered` names of a listing.
-    pub fn on_listed(&self, with_attributes: bool, count: usize, offered: usize) {
-        let items = &self.page_items[usize::from(with_attributes)];
+    pub fn on_listed(&self, count: usize, offered: usize) {
+        let items = &self.page_items;
         let (count, asked) = (count as u32, items.load(Ordering::Relaxed));
         if count as usize != offered {
             items.store(count + PAGE_SLACK, Ordering::Relaxed);
@@ -222,11 +187,7 @@ impl Mounted {
     pub async fn get_attribute(&self, inode: u64, name: Bytes) -> Result<Bytes> {
         check_namespace(&name)?;
         let (files, inode) = self.attributes_at(inode).await?.ok_or(Error(libc::ENODATA))?;
-        let began = Instant::now();
-        let value = files.call(GetAttribute { inode, name }).await;
-        // The kernel asks for an ACL on its way along a path.
-        self.names.on_delayed(inode, began);
-        Ok(value?.bytes)
+        Ok(files.attribute(inode, name).await?)
     }
 
     /// Returns the names, each with a zero byte behind it.
@@ -237,25 +198,14 @@ impl Mounted {
         Ok(shown.flat_map(|name| name.iter().copied().chain([0])).collect())
     }
 
-    pub async fn set_attribute(
-        self: &Arc<Self>,
-        mut set: SetAttribute,
-        (uid, gid): (u32, u32),
-    ) -> Result<()> {
+    pub async fn set_attribute(&self, mut set: SetAttribute, (uid, gid): (u32, u32)) -> Result<()> {
         check_namespace(&set.name)?;
         snapshots::refuse_change(set.inode)?;
         if uid != 0 && set.name == ACCESS_ACL {
             let group = self.files.inode(GetInode { inode: set.inode }).await?.gid;
             set.clears_setgid = group != gid && !caller_has_group(group);
         }
-        let change = |files: FileSystem| {
-            let set = set.clone();
-            async move { files.set_attribute(set).await }
-        };
-        let inode = match self.ends_of(&[set.inode]) {
-            Some(ends) => self.on_path(ends, change).await?,
-            None => change(self.files.clone()).await?,
-        };
+        let inode = self.files.set_attribute(set).await?;
         self.inodes.on_shown(&Inode { version: 0, ..inode }, 0);
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The kernel's requests for a file system. Each one that has to wait becomes a task, so that a slow one delays no other.
 //!
 //! - The kernel checks all permissions, also those of ACLs.
-//! - It keeps names and attributes for a while, and never a missing name. `paths` checks them for calls that act.
+//! - It keeps attributes for a while, but no name. So no change on another host needs the lock of one of its directories.
 //! - It passes each write on at once. The client collects them.
 
 use std::ffi::OsStr;
@@ -16,12 +16,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    TimeOrNow, WriteFlags,
 };
 use futures::FutureExt;
-use xsan_meta_core::limits::{DOT_DOT_COOKIE, NAME_BYTES_MAX, PAGE};
+use xsan_meta_core::limits::{NAME_BYTES_MAX, PAGE};
 use xsan_meta_core::proto::{
     Inode, Link, MakeName, Rename, SetAttribute, SetInode, Unlink, rename, set_attribute,
 };
@@ -29,12 +29,14 @@ use xsan_meta_core::proto::{
 use super::convert::{self, Error, Result, bytes, with_limit};
 use super::inodes::LABEL;
 use super::mounted::Mounted;
-use super::names::Entry;
+use super::places::Entry;
 use super::snapshots::{self, Ids};
 use crate::{kernel, signals};
 
 /// A request that waits this long looks whether its program was killed.
 const KILL_CHECK: Duration = Duration::from_secs(1);
+/// The kernel asks again for each use of a name.
+const NAME_VALID: Duration = Duration::ZERO;
 
 pub struct Requests {
     mounted: Arc<Mounted>,
@@ -75,14 +77,9 @@ fn answer_sized(reply: ReplyXattr, size: u32, data: &[u8]) {
     }
 }
 
-fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode, name_valid: Duration) {
+fn answer_entry(mounted: &Mounted, reply: ReplyEntry, inode: &Inode, attributes_valid: Duration) {
     let view = &mounted.view;
-    reply.entry_with_ttls(
-        &view.attributes_valid,
-        &name_valid,
-        &view.attributes(inode),
-        view.generation(inode.id),
-    );
+    reply.entry_with_ttls(&attributes_valid, &NAME_VALID, &view.attributes(inode), view.generation(inode.id));
 }
 
 /// Only a mount with mapped ids has requests without them, and this one refuses those mounts.
@@ -107,10 +104,7 @@ impl Requests {
     ) {
         let _entered = self.runtime.enter();
         let mut work = signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))).boxed();
-        // A repetition reads the memory of its program, which may wait for a further request.
-        if self.mounted.names.has_repetition(request.pid())
-            || work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
-        {
+        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             self.runtime.spawn(work);
         }
     }
@@ -137,13 +131,14 @@ impl Requests {
 
     fn make(&self, request: &Request, reply: ReplyEntry, make: MakeName) {
         answer!(self, request, reply, |mounted| mounted.make(&make).await?, |inode| {
-            answer_entry(&mounted, reply, &inode, mounted.show((make.directory, make.name), &inode));
+            mounted.show(&(make.directory, make.name), &inode);
+            answer_entry(&mounted, reply, &inode, mounted.view.attributes_valid);
         });
     }
 
     fn remove(&self, request: &Request, reply: ReplyEmpty, (directory, name): Entry, is_directory: bool) {
         let unlink = Unlink { directory, name, is_directory };
-        answer!(self, request, reply, |mounted| mounted.unlink(&unlink).await?, |()| reply.ok());
+        answer!(self, request, reply, |mounted| mounted.unlink(unlink).await?, |()| reply.ok());
     }
 
     fn attribute(&self, request: &Request, reply: ReplyEmpty, set: SetAttribute) {
@@ -153,10 +148,7 @@ impl Requests {
             request,
             reply,
             |mounted| mounted.set_attribute(set, caller).await.map_err(with_limit(libc::ENOSPC))?,
-            |()| {
-                mounted.parents.on_changed();
-                reply.ok();
-            }
+            |()| reply.ok()
         );
     }
 }
@@ -165,9 +157,8 @@ impl Filesystem for Requests {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         use InitFlags as Flags;
         kernel::widen(config);
-        // The first only saves requests. Without the last, a file that is open for appending cannot be mapped.
-        for flag in [Flags::FUSE_DO_READDIRPLUS, Flags::FUSE_EXPORT_SUPPORT, Flags::FUSE_DIRECT_IO_ALLOW_MMAP]
-        {
+        // Without the last, a file that is open for appending cannot be mapped.
+        for flag in [Flags::FUSE_EXPORT_SUPPORT, Flags::FUSE_DIRECT_IO_ALLOW_MMAP] {
             let _ = config.add_capabilities(flag);
         }
         let needed =
@@ -186,19 +177,19 @@ impl Filesystem for Requests {
                 |mounted| mounted.look_up_handle(entry.0, is_parent).await?,
                 |inode| {
                     mounted.inodes.on_shown(&inode, 1);
-                    answer_entry(&mounted, reply, &inode, Duration::ZERO);
+                    answer_entry(&mounted, reply, &inode, mounted.view.attributes_valid);
                 }
             );
         }
-        answer!(self, request, reply, |mounted| mounted.look_up(&entry, ids).await?, |inode| {
-            answer_entry(&mounted, reply, &inode, mounted.show(entry, &inode));
+        answer!(self, request, reply, |mounted| mounted.look_up(&entry, ids).await?, |(inode, valid)| {
+            answer_entry(&mounted, reply, &inode, valid);
         });
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
         let inode = self.inode(ino);
         self.mounted.inodes.forget(inode, lookups, || {
-            self.mounted.names.forget(inode);
+            self.mounted.places.forget(inode);
             self.mounted.snapshots.forget(inode);
         });
     }
@@ -251,18 +242,17 @@ impl Filesystem for Requests {
         let set = Some(set).filter(|set| size.is_none() || *set != SetInode { inode, ..SetInode::default() });
         let size = size.map(|size| (size, handle));
         answer!(self, request, reply, |mounted| mounted.set_attributes(inode, size, set).await?, |inode| {
-            if inode.is_directory() {
-                mounted.parents.on_changed();
-            }
             mounted.inodes.on_shown(&inode, 0);
             reply.attr(&mounted.view.attributes_valid, &mounted.view.attributes(&inode));
         });
     }
 
-    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let inode = self.inode(ino);
-        answer!(self, request, reply, |mounted| mounted.read_link(inode).await?, |target| reply
-            .data(&target));
+    /// The kernel asks each time that it follows a link. The target of an inode never changes.
+    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+        match self.mounted.inodes.target(self.inode(ino)) {
+            Some(target) => reply.data(&target),
+            None => reply.error(Errno::EINVAL),
+        }
     }
 
     fn mknod(
@@ -316,7 +306,8 @@ impl Filesystem for Requests {
     fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let link = Link { inode: self.inode(ino), directory: self.inode(parent), name: bytes(name) };
         answer!(self, request, reply, |mounted| mounted.link(&link).await?, |inode| {
-            answer_entry(&mounted, reply, &inode, mounted.show((link.directory, link.name), &inode));
+            mounted.show(&(link.directory, link.name), &inode);
+            answer_entry(&mounted, reply, &inode, mounted.view.attributes_valid);
         });
     }
 
@@ -349,20 +340,23 @@ impl Filesystem for Requests {
         let ((directory, name), (new_directory, new_name)) =
             (self.entry(parent, name), self.entry(new_parent, new_name));
         let rename = Rename { directory, name, new_directory, new_name, mode: mode.into() };
-        answer!(self, request, reply, |mounted| mounted.rename(&rename, whiteout).await?, |()| reply.ok());
+        answer!(self, request, reply, |mounted| mounted.rename(rename, whiteout).await?, |()| reply.ok());
     }
 
     fn opendir(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let (inode, ids) = (self.inode(ino), ids(request));
-        answer!(self, request, reply, |mounted| mounted.open_directory(inode, ids).await?, |()| {
-            mounted.inodes.count_directory(inode, 1);
-            reply.opened(FileHandle(0), FopenFlags::empty());
-        });
-    }
-
-    fn releasedir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.mounted.inodes.count_directory(self.inode(ino), -1);
-        reply.ok();
+        if !snapshots::owns(inode) {
+            return reply.opened(FileHandle(0), FopenFlags::empty());
+        }
+        answer!(
+            self,
+            request,
+            reply,
+            |mounted| mounted.snapshots.require(inode, ids, snapshots::READ).await?,
+            |()| {
+                reply.opened(FileHandle(0), FopenFlags::empty());
+            }
+        );
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -404,17 +398,16 @@ impl Filesystem for Requests {
             inode,
             is_new,
         )| {
-            // The answer has one time for the name and the attributes.
             let view = &mounted.view;
-            let valid = mounted.show((make.directory, make.name), &inode).min(view.attributes_valid);
+            mounted.show(&(make.directory, make.name), &inode);
             if is_new {
-                mounted.parents.on_file(make.directory, inode.changed);
                 mounted.inodes.on_created(&file, flags);
             } else {
                 mounted.inodes.refresh(&file, Some(flags)).await;
             }
             let (handle, flags) = mounted.opened.add(inode.id, file, flags);
-            reply.created(&valid, &view.attributes(&inode), view.generation(inode.id), handle, flags);
+            // The answer has one time for the name and the attributes.
+            reply.created(&NAME_VALID, &view.attributes(&inode), view.generation(inode.id), handle, flags);
         });
     }
 
@@ -430,7 +423,7 @@ impl Filesystem for Requests {
         reply: ReplyCreate,
     ) {
         let make = self.new_name(owner, parent, OsStr::new(""), mode, umask);
-        answer!(self, request, reply, |mounted| mounted.create_unnamed(&make).await?, |(file, inode)| {
+        answer!(self, request, reply, |mounted| mounted.create_unnamed(make).await?, |(file, inode)| {
             // The kernel takes one link away itself.
             let (view, inode) = (&mounted.view, Inode { links: 1, ..inode });
             mounted.inodes.on_shown(&inode, 1);
@@ -515,9 +508,10 @@ impl Filesystem for Requests {
         reply.ok();
     }
 
+    /// The names go to the cache of this process. READDIRPLUS would save nothing, as the kernel looks up each one again.
     fn readdir(&self, request: &Request, ino: INodeNo, _: FileHandle, after: u64, mut reply: ReplyDirectory) {
         let directory = self.inode(ino);
-        answer!(self, request, reply, |mounted| mounted.list(directory, after, false).await?, |items| {
+        answer!(self, request, reply, |mounted| mounted.list(directory, after).await?, |items| {
             let offered = items.len();
             let fitting = items.into_iter().take_while(|item| {
                 let (id, mode) = item.inode.as_ref().map_or((0, 0), |inode| (inode.id, inode.mode));
@@ -528,42 +522,7 @@ impl Filesystem for Requests {
                     OsStr::from_bytes(&item.name),
                 )
             });
-            mounted.on_listed(false, fitting.count(), offered);
-            reply.ok();
-        });
-    }
-
-    fn readdirplus(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        _: FileHandle,
-        after: u64,
-        mut reply: ReplyDirectoryPlus,
-    ) {
-        let directory = self.inode(ino);
-        answer!(self, request, reply, |mounted| mounted.list(directory, after, true).await?, |items| {
-            let (offered, mut count, view) = (items.len(), 0, &mounted.view);
-            for item in items {
-                let (inode, name) = (item.inode.unwrap_or_default(), OsStr::from_bytes(&item.name));
-                let valid = mounted.name_valid(directory, inode.id).min(view.attributes_valid);
-                let attributes = view.attributes(&inode);
-                if reply.add(
-                    attributes.ino,
-                    item.cookie,
-                    name,
-                    &valid,
-                    &attributes,
-                    view.generation(inode.id),
-                ) {
-                    break;
-                } else if item.cookie > DOT_DOT_COOKIE {
-                    mounted.inodes.on_shown(&inode, 1);
-                    mounted.names.on_shown((directory, bytes(name)), inode.id, valid);
-                }
-                count += 1;
-            }
-            mounted.on_listed(true, count, offered);
+            mounted.on_listed(fitting.count(), offered);
             reply.ok();
         });
     }

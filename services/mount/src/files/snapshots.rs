@@ -19,7 +19,7 @@ use xsan_meta_core::files::acl::Acl;
 use xsan_meta_core::files::{ACCESS_ACL, DIRECTORY, ROOT, attribute_flag};
 use xsan_meta_core::limits::DOT_DOT_COOKIE;
 use xsan_meta_core::proto::names::Item;
-use xsan_meta_core::proto::{FindName, GetAttribute, GetInode, Inode, ListNames, Names, Refusal};
+use xsan_meta_core::proto::{FindName, GetInode, Inode, ListNames, Names, Refusal};
 use xsan_meta_gateway::{File, FileSystem};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::FileSnapshot;
@@ -41,11 +41,6 @@ pub type Ids = (u32, u32);
 /// Whether a number is that of a `.snap`, or of something in one.
 pub const fn owns(number: u64) -> bool {
     number & OWN != 0
-}
-
-/// A stored name may take the place of a `.snap`. And the names in the top of a snapshot need `require` for each user.
-pub const fn is_looked_up_each_time(directory: u64, number: u64) -> bool {
-    owns(number) && (!owns(directory) || directory & INODE_MASK == 0)
 }
 
 pub const fn refuse_change(number: u64) -> Result<()> {
@@ -141,11 +136,8 @@ async fn allows(files: &FileSystem, directory: &Inode, (uid, gid): Ids, wanted: 
         0 => true,
         _ if uid == directory.uid => directory.mode >> 6 & wanted != 0,
         _ if directory.attribute_flags & attribute_flag(ACCESS_ACL) != 0 => {
-            let acl = files
-                .call(GetAttribute { inode: directory.id, name: ACCESS_ACL.into() })
-                .await
-                .map_err(error)?;
-            Acl::decode(&acl.bytes).is_some_and(|acl| acl.allows(uid, directory.gid, is_member, wanted))
+            let acl = files.attribute(directory.id, ACCESS_ACL.into()).await.map_err(error)?;
+            Acl::decode(&acl).is_some_and(|acl| acl.allows(uid, directory.gid, is_member, wanted))
         }
         _ => directory.mode >> if is_member(directory.gid) { 3 } else { 0 } & wanted != 0,
     })
@@ -270,7 +262,7 @@ impl Snapshots {
         self.slot_for(hidden.directory.clone(), Arc::clone(&hidden.path), Some(snapshot)).top()
     }
 
-    pub async fn look_up(&self, directory: u64, name: Bytes, ids: Ids) -> Result<Inode> {
+    pub async fn look_up(&self, directory: u64, name: &Bytes, ids: Ids) -> Result<Inode> {
         let slot = self.slot(directory)?;
         if slot.snapshot.is_none() {
             for is_fresh in [false, true] {
@@ -282,7 +274,7 @@ impl Snapshots {
         }
         self.require(directory, ids, SEARCH).await?;
         let (slot, files, directory) = self.resolve(directory).await?;
-        slot.shown(files.inode(FindName { directory, name }).await.map_err(error)?)
+        slot.shown(files.look_up(directory, name).await.map_err(error)?.inode)
     }
 
     pub async fn inode(&self, number: u64) -> Result<Inode> {

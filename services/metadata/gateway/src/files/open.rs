@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use xsan_meta_core::Call;
 use xsan_meta_core::limits::PAGE;
-use xsan_meta_core::proto::{AssumedName, FileContent, GetContent, Inode};
+use xsan_meta_core::proto::{FileContent, GetContent, Inode};
 use xsan_protocol::error::Code;
 use xsan_protocol::mutation::Mutation;
 
@@ -36,15 +36,7 @@ pub struct Open {
 
 /// Sends a change of delegations, locks or extents. Without an answer their state is unknown, so the session ends.
 pub async fn decide<C: Call>(session: &Arc<Session>, call: C) -> Result<C::Output> {
-    decide_assuming(session, &[], call).await
-}
-
-pub async fn decide_assuming<C: Call>(
-    session: &Arc<Session>,
-    assumed: &[AssumedName],
-    call: C,
-) -> Result<C::Output> {
-    let result = session.call_assuming(assumed, call).await;
+    let result = session.call(None, call).await;
     if result.as_ref().is_err_and(|refusal| refusal.reason() == Code::Timeout) {
         session.end();
     }
@@ -101,9 +93,9 @@ impl Open {
     }
 
     /// Fetches the extents from `offset` on.
-    pub async fn load(&self, offset: u64, assumed: &[AssumedName]) -> Result<Inode> {
+    pub async fn load(&self, offset: u64) -> Result<Inode> {
         let offset = offset / PAGE * PAGE;
-        let content = self.session.call_assuming(assumed, GetContent { inode: self.inode, offset }).await?;
+        let content = self.session.call(None, GetContent { inode: self.inode, offset }).await?;
         let inode = content.inode.clone().unwrap_or_default();
         self.adopt(&inode);
         self.state().learn(offset, content);
@@ -123,7 +115,7 @@ impl Open {
             let found = look(&self.state());
             match found {
                 Ok(found) => return Ok(found),
-                Err(unknown) => drop(self.load(unknown, &[]).await?),
+                Err(unknown) => drop(self.load(unknown).await?),
             }
         }
     }

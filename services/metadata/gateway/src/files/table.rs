@@ -1,4 +1,4 @@
-//! The open files of one session, and their background work: it publishes writes, and gives up recalled delegations.
+//! The open files of one session, and their background work: it publishes writes, and answers recalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicUsize;
@@ -38,9 +38,26 @@ struct Entries {
     creations: BTreeMap<u64, BTreeSet<u64>>,
     last_number: u64,
     is_tended: bool,
+    /// The session may have leases on directories.
+    has_leases: bool,
+}
+
+impl Entries {
+    fn tend(&mut self, session: &Arc<Session>) {
+        if !std::mem::replace(&mut self.is_tended, true) {
+            tokio::spawn(tend(Arc::clone(session)));
+        }
+    }
 }
 
 impl Table {
+    /// Listens for recalls until the session ends. A new service recalls the leases even of an idle session.
+    pub(super) fn expect_leases(session: &Arc<Session>) {
+        let mut entries = lock(&session.files.entries);
+        entries.has_leases = true;
+        entries.tend(session);
+    }
+
     pub(super) fn get(&self, inode: u64) -> Option<Arc<Open>> {
         lock(&self.entries).files.get(&inode).map(|(file, _)| Arc::clone(file))
     }
@@ -67,9 +84,7 @@ impl Table {
     /// Returns the file, and the number of a new handle.
     pub(super) fn enter(session: &Arc<Session>, inode: u64, on_change: &OnChange) -> (Arc<Open>, u64) {
         let mut entries = lock(&session.files.entries);
-        if !std::mem::replace(&mut entries.is_tended, true) {
-            tokio::spawn(tend(Arc::clone(session)));
-        }
+        entries.tend(session);
         entries.last_number += 1;
         let number = entries.last_number;
         let new = || (Arc::new(Open::new(Arc::clone(session), inode, Arc::clone(on_change))), 0);
@@ -161,13 +176,18 @@ impl Table {
     }
 }
 
-/// Runs while the session has open files.
+/// Runs while the session has open files, or may have leases.
 async fn tend(session: Arc<Session>) {
     let table = &session.files;
     let listen = async {
+        let mut confirmed = None;
         loop {
-            match session.call(None, Listen {}).await {
+            match session.call(None, Listen { confirmed }).await {
                 Ok(recalls) => {
+                    if let Some((cache, recall)) = session.cache.as_ref().zip(recalls.names) {
+                        cache.on_recall(&recall);
+                        confirmed = recall.id;
+                    }
                     for file in recalls.inodes.into_iter().filter_map(|inode| table.get(inode)) {
                         tokio::spawn(async move { file.give_up().await });
                     }
@@ -186,7 +206,7 @@ async fn tend(session: Arc<Session>) {
                 table.all().iter().for_each(|file| (file.on_change)(file.inode));
             }
             let mut entries = lock(&table.entries);
-            if entries.files.is_empty() {
+            if entries.files.is_empty() && (has_ended || !entries.has_leases) {
                 entries.is_tended = false;
                 return;
             }

@@ -11,7 +11,7 @@ use futures::{StreamExt, stream};
 use tokio::task::JoinHandle;
 use xsan_meta_core::limits::EXTENTS_MAX;
 use xsan_meta_core::proto::allocate::Purpose;
-use xsan_meta_core::proto::{Allocate, Extent, Refusal, Release, Request};
+use xsan_meta_core::proto::{Allocate, Extent, Refusal, Release};
 use xsan_protocol::error::Code;
 use xsan_protocol::units::{BLOCK_SIZE, UNIT_SIZE};
 
@@ -158,17 +158,14 @@ impl Reservation {
 
 impl Session {
     async fn allocate(&self, purpose: Purpose, bytes: u64) -> Result<Vec<Extent>> {
-        Ok(self.exchange(Request::default(), Allocate { purpose: purpose.into(), bytes }).await?.extents)
+        Ok(self.exchange(None, Allocate { purpose: purpose.into(), bytes }).await?.extents)
     }
 
     async fn release(&self, mut all: Release) -> Result<()> {
         let some = |list: &mut Vec<Extent>| list.split_off(list.len().saturating_sub(EXTENTS_MAX));
         while all != Release::default() {
-            self.exchange(
-                Request::default(),
-                Release { zeroed: some(&mut all.zeroed), dirty: some(&mut all.dirty) },
-            )
-            .await?;
+            self.exchange(None, Release { zeroed: some(&mut all.zeroed), dirty: some(&mut all.dirty) })
+                .await?;
         }
         Ok(())
     }
