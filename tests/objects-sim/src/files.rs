@@ -1,10 +1,11 @@
 //! Simulates one file system with three mounts.
 //!
-//! `clients` has the work of the mounts, and `history` checks what they have seen.
+//! `clients` has the work of the mounts on content, and `history` checks what they have seen. `names` does both for names.
 //! The simulator of objects has the lost power, and the services that are paused or go on after they were replaced.
 
 mod clients;
 mod history;
+mod names;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -36,6 +37,8 @@ pub const EVENTS: &[Event] = &[
     Event::LateIoRefused,
     Event::MessageLost,
     Event::MessageDoubled,
+    Event::NameCached,
+    Event::LeaseRecalled,
 ];
 
 const FAULTS: u32 = 12;
@@ -71,7 +74,10 @@ impl Observer for RefCell<History> {
         set.lock.filter(|lock| lock.kind() == Kind::Exclusive).map(|lock| lock.owner)
     }
 
-    fn on_answer(&self, _: &World, tag: Option<Tag>, reply: &Reply) {
+    fn on_answer(&self, world: &World, tag: Option<Tag>, reply: &Reply) {
+        if matches!(&reply.body, Some(reply::Body::Recalls(recalls)) if recalls.names.is_some()) {
+            world.count(Event::LeaseRecalled);
+        }
         if let (Some(owner), Some(reply::Body::Inode(_))) = (tag, &reply.body) {
             self.borrow_mut().on_granted(owner);
         }
@@ -92,6 +98,7 @@ async fn start(world: &Rc<World>, history: &Rc<RefCell<History>>, node: usize) -
     for _ in 0..2 {
         workers.spawn_local(mount.clone().work());
     }
+    workers.spawn_local(mount.clone().work_on_names());
     (mount, workers)
 }
 
@@ -99,6 +106,9 @@ async fn start(world: &Rc<World>, history: &Rc<RefCell<History>>, node: usize) -
 pub async fn run(seed: u64, is_traced: bool) -> Counts {
     let history = &Rc::new(RefCell::new(History::default()));
     let world = &World::start(Random::new(seed), settings(), Rc::clone(history) as _, is_traced);
+    let first = Mount::new(world, history, 0).await;
+    first.make_directories().await;
+    first.files.leave().await;
     for (mount, workers) in run_load(world, history).await {
         timeout(2 * CALM_WAIT, workers.join_all()).await.expect("a client is stuck after the faults");
         mount.files.leave().await;

@@ -57,6 +57,10 @@ pub enum Event {
     MessageLost,
     /// The network has delivered a request twice.
     MessageDoubled,
+    /// A mount has answered a lookup from its cache.
+    NameCached,
+    /// The service has recalled a lease on a directory.
+    LeaseRecalled,
     /// A standby has committed a point.
     PointReceived,
     /// A worker has gone on from the place that its predecessor had reached.

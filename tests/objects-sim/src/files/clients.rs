@@ -8,11 +8,12 @@ use std::rc::Rc;
 use tokio::time::sleep;
 use xsan_meta_core::files::{REGULAR, ROOT};
 use xsan_meta_core::proto::lock::Kind;
-use xsan_meta_core::proto::{FindName, Lock, MakeName, Refusal, Unlink};
+use xsan_meta_core::proto::{Lock, MakeName, Refusal, Unlink};
 use xsan_meta_gateway::{File, FileSystem, Result};
 use xsan_protocol::error::Code;
 
 use super::history::{History, Turn};
+use super::names::Floors;
 use crate::Event;
 use crate::random::ms;
 use crate::world::{NAME, Node, World};
@@ -28,12 +29,13 @@ const READ_BYTES: u32 = 1 << 17;
 pub struct Mount {
     pub node: Rc<Node>,
     pub files: FileSystem,
-    world: Rc<World>,
+    pub world: Rc<World>,
+    pub floors: Rc<Floors>,
     history: Rc<RefCell<History>>,
 }
 
 /// Panics unless a fault explains the error.
-fn expect_fault(refusal: &Refusal) {
+pub fn expect_fault(refusal: &Refusal) {
     use Code::*;
     assert!(
         [SessionEnded, StorageFull, Timeout, Fenced, FileStale, PathExists, PathNotFound]
@@ -46,7 +48,8 @@ impl Mount {
     pub async fn new(world: &Rc<World>, history: &Rc<RefCell<History>>, index: usize) -> Self {
         let node = Node::start(world, index, "/mnt");
         let files = node.gateway.file_system(NAME).await.expect("the catalog has it");
-        Self { node, files, world: Rc::clone(world), history: Rc::clone(history) }
+        let floors = Rc::clone(&history.borrow().floors);
+        Self { node, files, floors, world: Rc::clone(world), history: Rc::clone(history) }
     }
 
     fn below(&self, end: u64) -> u64 {
@@ -55,13 +58,14 @@ impl Mount {
 
     async fn open(&self, name: u8) -> Result<File> {
         let (directory, name) = (ROOT, bytes::Bytes::from(name.to_string()));
-        match self.files.inode(FindName { directory, name: name.clone() }).await {
+        match self.files.look_up(directory, &name).await {
             Err(refusal) if refusal.reason() == Code::PathNotFound => Ok(self
                 .files
                 .create(MakeName { directory, name, mode: REGULAR, ..MakeName::default() })
                 .await?
                 .0),
-            found => self.files.open(found?.id).await,
+            Err(refusal) => Err(refusal),
+            Ok(found) => self.files.open_sighted(found.inode.id, Some(found.sighting)).await,
         }
     }
 
@@ -190,7 +194,8 @@ impl Mount {
             }
             let journal = self.open(JOURNAL).await?.read(0, READ_BYTES).await?;
             self.history.borrow_mut().journal = journal.to_vec();
-            self.remove(JOURNAL).await
+            self.remove(JOURNAL).await?;
+            self.remove_directories().await
         };
         work.await.unwrap_or_else(|refusal| panic!("without any fault: {refusal}"));
         self.files.leave().await;

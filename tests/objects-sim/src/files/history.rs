@@ -1,6 +1,9 @@
 //! Everything that the clients have seen and done, and its check. It shares no code with the client.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use super::names::Floors;
 
 /// The work of one owner of a file's lock.
 #[derive(Default)]
@@ -22,6 +25,7 @@ pub struct History {
     pub appended: BTreeMap<u64, bool>,
     /// The file with these records, at the end.
     pub journal: Vec<u8>,
+    pub floors: Rc<Floors>,
 }
 
 impl History {

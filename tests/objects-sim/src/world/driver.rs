@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_core::limits::TAKEOVER_WAIT;
 use xsan_meta_core::proto::{Reply, Request, Time, request};
 use xsan_meta_core::{Action, Ending, Fault, Now, Service};
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto::StoreKind;
 
 use super::metadata_volume::{Attachment, Snapshot};
 use super::{NODES, OBJECT_STORE, Step, Tag, World};
@@ -96,6 +98,9 @@ async fn serve(world: &Rc<World>, appointment: u64, inputs: Inputs) -> Result<()
         Service::recover(Box::new(stored.database.clone()), stored.ring, &stored.visible, clock.now())?
     };
     service.begin(&world.record(appointment))?;
+    if world.settings.kind == StoreKind::Files {
+        service.set_level(FeatureLevel::NAME_LEASES);
+    }
     let (world, serves_from) = (Rc::clone(world), clock.now().boot + TAKEOVER_WAIT);
     let driver = Driver { world, volume, inbox, clock, service, serves_from, received: Vec::new() };
     driver.check_records()?;

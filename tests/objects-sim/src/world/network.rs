@@ -12,6 +12,8 @@ use super::World;
 use super::driver::Input;
 use crate::{Event, runtime};
 
+const GRANT_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// Sends a request to the service of its appointment. `None`: the attempt has failed.
 pub async fn attempt(world: &Rc<World>, request: Box<Request>) -> Option<Reply> {
     let is_doubled = world.strikes(world.settings.double_one_in);
@@ -23,7 +25,9 @@ pub async fn attempt(world: &Rc<World>, request: Box<Request>) -> Option<Reply> 
     let answer = (!is_lost(world)).then(|| send(world, request, world.delay()));
     let exchange = async {
         let reply = answer?.await.ok().filter(|_| !is_lost(world))?;
-        sleep(world.delay()).await;
+        // A recall would rarely overtake the grant of its lease.
+        let is_late = reply.caching.as_ref().is_some_and(|caching| caching.is_leased) && world.strikes(8);
+        sleep(if is_late { world.random.up_to(GRANT_DELAY_MAX) } else { world.delay() }).await;
         Some(reply)
     };
     let reply = match world.settings.attempt_wait {
