@@ -1,4 +1,4 @@
-"""Calls on one host, right after the other one has changed what its kernel has cached. sharing.rs runs it.
+"""Calls on one host, right after the other one has changed what it has cached. sharing.rs runs it.
 
 MOUNTS has the two directories. `limited` in them has a quota of 1 MiB.
 SERVICES has the pids of `xsan-meta`, and MOUNTERS those of `xsan-mount`.
@@ -10,11 +10,12 @@ import errno
 import fcntl
 import os
 import signal
+import stat
 import struct
 import subprocess
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -185,21 +186,53 @@ class Sharing(unittest.TestCase):
         shown = self.a.stat()
         self.assertEqual((shown.st_mtime_ns, shown.st_ctime_ns), (self.b.stat().st_mtime_ns, self.b.stat().st_ctime_ns))
 
-    def test_a_call_with_the_buffers_of_a_repeated_one_is_a_new_call(self):
-        paths = [ctypes.create_string_buffer(4096) for _ in range(2)]
+    def test_no_call_uses_an_old_name(self):
+        def replace(at):
+            write(at / "new", b"new")
+            os.rename(at / "new", at / "f")
 
-        def link(*names):
-            for path, name in zip(paths, names):
-                path.value = bytes(self.b / name)
-            number = {"x86_64": 265, "aarch64": 37}[os.uname().machine]
-            arguments = [number, -100, ctypes.addressof(paths[0]), -100, ctypes.addressof(paths[1]), 0, 0]
-            return ctypes.get_errno() if LIBC.syscall(*map(ctypes.c_long, arguments)) else 0
+        def move(at):
+            os.rename(at / "f", at / "g")
 
-        write(self.a / "f", b"")
-        read(self.b / "f")
-        os.rename(self.a / "f", self.a / "g")
-        # The kernel repeats the first call, and ends it without a request.
-        self.assertEqual([link("g", "g"), link("f", "h")], [errno.EEXIST, errno.ENOENT])
+        def make_directory(at):
+            os.unlink(at / "f")
+            os.mkdir(at / "f")
+
+        def chmod(at):
+            os.chmod(at / "f", 0o400)
+            self.assertEqual([stat.S_IMODE(os.stat(one).st_mode) == 0o400 for one in [at / "f", old]], [True, False])
+
+        cases = [
+            (replace, lambda at: self.assertEqual((at / "f").stat().st_size, 3)),
+            (replace, lambda at: self.assertEqual(os.listxattr(at / "f"), [])),
+            (replace, chmod),
+            (move, lambda at: self.assert_errno(errno.ENOENT, os.link, at / "f", at / "g")),
+            (move, lambda at: self.assert_errno(errno.ENOENT, os.rename, at / "f", at / "f")),
+            (move, lambda at: os.mkdir(at / "f")),
+            (make_directory, lambda at: write(at / "f/in", b"")),
+            (make_directory, lambda at: os.rmdir(at / "f")),
+        ]
+        # Each has its own directory, which still gets a lease.
+        for number, (change, call) in enumerate(cases):
+            a, b = (host / str(number) for host in [self.a, self.b])
+            a.mkdir()
+            write(a / "f", b"")
+            os.setxattr(a / "f", "user.old", b"")
+            with self.subTest(number), opened(b / "f") as old:
+                change(a)
+                call(b)
+
+    def test_a_path_that_was_just_used_needs_no_service(self):
+        (self.a / "x/y").mkdir(parents=True)
+        deadline = time.monotonic() + 60
+        # The lease may end between the two calls.
+        with ThreadPoolExecutor() as pool:
+            while True:
+                (self.b / "x/y").stat()
+                with paused("SERVICES"):
+                    if wait([pool.submit((self.b / "x/y").stat)], 0.5).done:
+                        return
+                self.assertLess(time.monotonic(), deadline)
 
     def open_while_paused(self, programs):
         write(self.a / "f", b"old")

@@ -1,4 +1,4 @@
-//! One file system on two hosts: the kernel's caches (`sharing.py` and a model), missing space, outages, locks, and mount(8).
+//! One file system on two hosts: the caches (`sharing.py` and a model), missing space, outages, locks, and mount(8).
 //!
 //! `trees.py` has the work on whole trees, and `mappings.py` shared mappings.
 
@@ -20,6 +20,13 @@ use xsan_tests::support::wait::{Look, until};
 
 fn start(count: usize) -> (Cluster, [Mount; 2]) {
     mount(Cluster::start_small(count).unwrap())
+}
+
+/// The second mount cannot see the programs that call it.
+fn start_apart(count: usize) -> (Cluster, [Mount; 2]) {
+    let (cluster, [first, _]) = start(count);
+    let second = Mount::start_apart(&cluster, 1, "home").unwrap();
+    (cluster, [first, second])
 }
 
 fn mount(cluster: Cluster) -> (Cluster, [Mount; 2]) {
@@ -148,7 +155,7 @@ fn a_policy_gives_a_file_system_snapshots() {
 
 #[test]
 fn calls_act_on_present_names_sizes_and_space() {
-    let (cluster, mounts) = start(2);
+    let (cluster, mounts) = start_apart(2);
     cluster.run("file mkdir home:/limited").unwrap();
     cluster.run("file quota home:/limited --bytes 1MiB").unwrap();
     run_python(&cluster, &mounts, "sharing.py");
@@ -170,7 +177,7 @@ fn calls_act_on_present_names_sizes_and_space() {
 
 #[test]
 fn random_calls_on_two_hosts_match_a_local_directory_under_faults() {
-    let (mut cluster, mounts) = start(3);
+    let (mut cluster, mounts) = start_apart(3);
     let model = Sharing::start(&cluster, &mounts, 1).unwrap();
     for fault in [0, 3, 4, 6] {
         if model.wait_steps(500).unwrap() {

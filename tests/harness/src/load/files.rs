@@ -3,7 +3,8 @@
 //! The mounts need root.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -37,14 +38,40 @@ pub struct Mount {
     name: String,
 }
 
+fn start_in_pid_namespace(command: &mut Command) -> Result<Running> {
+    let check = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    let own = File::open("/proc/thread-self/ns/pid")?;
+    // SAFETY: it changes only the namespace of this thread's next children.
+    check(unsafe { libc::unshare(libc::CLONE_NEWPID) })?;
+    let running = Running::start(command);
+    // SAFETY: the same, and the descriptor is open.
+    check(unsafe { libc::setns(own.as_raw_fd(), libc::CLONE_NEWPID) })?;
+    running
+}
+
 impl Mount {
     /// Mounts a file system below the cluster's directory.
     pub fn start(cluster: &Cluster, index: usize, name: &str) -> Result<Self> {
         Self::start_from(&binary_directory(), cluster, index, name)
     }
 
-    /// The same with the xsan-mount in the directory `programs`.
+    /// The same in a new pid namespace. The mount then gets no pid with the requests of any program.
+    pub fn start_apart(cluster: &Cluster, index: usize, name: &str) -> Result<Self> {
+        Self::start_by(start_in_pid_namespace, &binary_directory(), cluster, index, name)
+    }
+
+    /// Like `start`, with the xsan-mount in the directory `programs`.
     pub fn start_from(programs: &Path, cluster: &Cluster, index: usize, name: &str) -> Result<Self> {
+        Self::start_by(Running::start, programs, cluster, index, name)
+    }
+
+    fn start_by(
+        start: fn(&mut Command) -> Result<Running>,
+        programs: &Path,
+        cluster: &Cluster,
+        index: usize,
+        name: &str,
+    ) -> Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix(&format!("{name}-{index}-"))
             .tempdir_in(cluster.directory())?
@@ -58,8 +85,7 @@ impl Mount {
             .arg(&cluster.node(index).data_dir);
         cluster.node(index).confine(&mut command);
         let below = fs::metadata(&directory)?.dev();
-        let mut mount =
-            Self { server: Running::start(command.stderr(log))?, directory, name: name.to_owned() };
+        let mut mount = Self { server: start(command.stderr(log))?, directory, name: name.to_owned() };
         until("the mount", SETTLE_DEADLINE, || {
             ensure!(mount.server.exit_status()?.is_none(), "xsan-mount has ended");
             let is_mounted = fs::metadata(&mount.directory)?.dev() != below;

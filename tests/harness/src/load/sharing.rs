@@ -1,14 +1,14 @@
 //! Random system calls through two mounts in turns. A local directory gets the same calls, and must give the same results.
 //!
 //! No step looks at a file before it acts: a `stat` would refresh the kernel's caches, and hide their faults.
-//! A name keeps its kind, because the kernel alone refuses a call for the wrong kind (docs/limits.md).
+//! Names change their kind, because the kernel alone refuses a call if it knows the wrong one.
 
 use std::collections::VecDeque;
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,7 +32,7 @@ const READ_BYTES: usize = 1 << 20;
 const KEPT: usize = 2;
 /// A file under a full quota. The local directory has `/dev/full` in its place.
 const FULL: &str = "full/file";
-/// The kernel's names expire in this time, and a mount keeps its session.
+/// Leases on directories end in this time, and a mount keeps its session.
 const MOUNT_PAUSE: Duration = Duration::from_millis(1500);
 const STEPS_SHOWN: usize = 40;
 const STEP_DEADLINE: Duration = Duration::from_secs(120);
@@ -53,6 +53,10 @@ enum Step {
     Remove(PathBuf),
     MakeDirectory(PathBuf),
     RemoveDirectory(PathBuf),
+    RemoveTree(PathBuf),
+    /// Makes a symbolic link to a name beside it.
+    Point(PathBuf, PathBuf),
+    Kind(PathBuf),
     /// Points the link `current` to another directory.
     Switch(PathBuf),
     List(PathBuf),
@@ -61,8 +65,13 @@ enum Step {
     Locked(usize, u64, Option<Data>),
 }
 
+/// Mostly one with the `usual` letter.
+fn name(random: &mut Random, [usual, rare]: [char; 2]) -> String {
+    format!("{}{}", if random.index(8) == 0 { rare } else { usual }, random.index(2))
+}
+
 fn directory(random: &mut Random) -> PathBuf {
-    (0..=random.index(3) / 2).map(|_| format!("d{}", random.index(2))).collect()
+    (0..=random.index(3) / 2).map(|_| name(random, ['d', 'f'])).collect()
 }
 
 fn file(random: &mut Random) -> PathBuf {
@@ -71,14 +80,14 @@ fn file(random: &mut Random) -> PathBuf {
         1 => "current".into(),
         _ => directory(random),
     };
-    parent.join(format!("f{}", random.index(2)))
+    parent.join(name(random, ['f', 'd']))
 }
 
 impl Step {
     fn new(random: &mut Random) -> Self {
         let mut length = || LENGTHS[random.index(LENGTHS.len())];
         let (offset, data) = (length(), Data(length(), random.next() as u8 | 1));
-        match random.index(27) {
+        match random.index(33) {
             0..3 => Self::Replace(file(random), data),
             3 => Self::CreateNew(file(random), data),
             4 => Self::Append(file(random), Data(data.0.min(5000), data.1)),
@@ -94,7 +103,12 @@ impl Step {
             20 => Self::List(directory(random)),
             21 => Self::Keep(random.index(KEPT), file(random)),
             22 => Self::Replace(FULL.into(), data),
-            kind => Self::Locked(random.index(KEPT), offset, (kind > 23).then_some(data)),
+            kind @ 23..27 => Self::Locked(random.index(KEPT), offset, (kind > 23).then_some(data)),
+            27 => Self::RemoveTree(file(random)),
+            28 => Self::Point(file(random), name(random, ['f', 'd']).into()),
+            29 => Self::Remove(directory(random)),
+            30 => Self::MakeDirectory(directory(random)),
+            _ => Self::Kind(file(random)),
         }
     }
 }
@@ -156,6 +170,9 @@ impl Host {
             Step::Remove(path) => fs::remove_file(at(path))?,
             Step::MakeDirectory(path) => fs::create_dir(at(path))?,
             Step::RemoveDirectory(path) => fs::remove_dir(at(path))?,
+            Step::RemoveTree(path) => fs::remove_dir_all(at(path))?,
+            Step::Point(path, target) => symlink(target, at(path))?,
+            Step::Kind(path) => return Ok(vec![(fs::symlink_metadata(at(path))?.mode() >> 12) as u8]),
             Step::Switch(target) => {
                 symlink(target, self.root.join("next"))?;
                 fs::rename(self.root.join("next"), self.root.join("current"))?;

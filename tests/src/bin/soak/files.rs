@@ -13,7 +13,7 @@ const STEPS_BETWEEN_FAULTS: u64 = 1000;
 pub fn soak(duration: Duration, seed: u64) -> Result<()> {
     let mut cluster = Cluster::start(3)?;
     cluster.run("fs create home")?;
-    let mounts = [Mount::start(&cluster, 0, "home")?, Mount::start(&cluster, 1, "home")?];
+    let mounts = [Mount::start(&cluster, 0, "home")?, Mount::start_apart(&cluster, 1, "home")?];
     let model = Sharing::start(&cluster, &mounts, seed)?;
     let (began, mut random, mut faults) = (Instant::now(), Random::new(seed), 0);
     while model.wait_steps(STEPS_BETWEEN_FAULTS)? && began.elapsed() < duration {
