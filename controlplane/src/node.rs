@@ -100,6 +100,7 @@ pub struct Settings {
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     pub default_replica_count: u8,
+    pub s3_domain: Option<String>,
     /// The node's id, and the instance that the id belongs to. xsan-node got both from the cluster.
     pub identity: RaftIdentity,
     /// Whether the node has served before. It may have voted, so its log must exist.
@@ -128,6 +129,7 @@ impl Settings {
             heartbeat_interval: config.network.heartbeat_interval,
             election_timeout: config.network.election_timeout,
             default_replica_count: config.storage.default_replica_count,
+            s3_domain: config.metadata.s3_domains.first().cloned(),
             identity: RaftIdentity { instance: config.instance, node: config.numeric_id.0 },
             established: config.established,
         }
@@ -351,6 +353,7 @@ impl ControlNode {
             asked_peers: Default::default(),
             last_backup: LastBackup::load(&settings.control_dir()),
             page: Default::default(),
+            s3_domain: settings.s3_domain.clone(),
             log_file: settings.log_file.clone(),
             founding_of_stores: settings.founding_of_stores,
             handle: handle.clone(),

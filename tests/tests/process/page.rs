@@ -29,7 +29,12 @@ const MARKUP: &str = "images/<img src=x onerror=alert(1)> & Büro";
 fn start(security: Security) -> Cluster {
     let cluster = Cluster::start_with(
         3,
-        NodeOptions { security, file_size: "256MiB".into(), ..NodeOptions::default() },
+        NodeOptions {
+            security,
+            file_size: "256MiB".into(),
+            s3_domain: Some("s3.test".into()),
+            ..NodeOptions::default()
+        },
     )
     .unwrap();
     let has_pages = |status: &ClusterStatusReply| status.nodes.iter().all(|node| !node.page.is_empty());

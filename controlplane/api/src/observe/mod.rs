@@ -81,6 +81,8 @@ pub struct Context {
     pub last_backup: LastBackup,
     /// The address of the web page once it is served, and whether that has the operator's certificate.
     pub page: Arc<OnceLock<(std::net::SocketAddr, bool)>>,
+    /// The first of this node's `metadata.s3_domains`.
+    pub s3_domain: Option<String>,
     pub log_file: Option<PathBuf>,
     /// The number of the cluster before all recoveries. The devices have it.
     pub founding_of_stores: u64,

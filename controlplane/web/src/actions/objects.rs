@@ -107,6 +107,15 @@ async fn signing_key(caller: &Caller, name: &str, bucket: &str) -> Result<Access
     found.ok_or_else(|| Failure::new(Code::NotFound, format!("you have no key {name} for bucket {bucket}")))
 }
 
+/// A bucket as links name it. A domain replaces the node's address, and keeps its scheme and port.
+fn linked_bucket(endpoint: &str, domain: Option<&str>, name: &str) -> Option<rusty_s3::Bucket> {
+    let (scheme, port) = (endpoint.split_once("://")?.0, endpoint.rsplit_once(':')?.1);
+    let endpoint = domain.map_or_else(|| endpoint.to_owned(), |domain| format!("{scheme}://{domain}:{port}"));
+    // DNS may have only the wildcard. That of a certificate covers no name with a dot.
+    let style = if domain.is_some() && !name.contains('.') { UrlStyle::VirtualHost } else { UrlStyle::Path };
+    rusty_s3::Bucket::new(endpoint.parse().ok()?, style, name.to_owned(), "us-east-1".to_owned()).ok()
+}
+
 /// Returns a presigned URL of S3. It ends at its time, or with its key.
 pub(super) async fn share(mut action: Action) -> Outcome {
     let (name, key) = (action.fields.text("bucket")?, action.fields.text("key")?);
@@ -123,10 +132,8 @@ pub(super) async fn share(mut action: Action) -> Outcome {
     action.caller.bucket("GetObject", &name).await?.info(&key).await?;
     let access = signing_key(&action.caller, &signer, &name).await?;
     let gateways = gateways(&action.caller).await?;
-    let bucket = NewKeyView::of(&access, &gateways).endpoint.and_then(|endpoint| {
-        rusty_s3::Bucket::new(endpoint.parse().ok()?, UrlStyle::Path, name.clone(), "us-east-1".to_owned())
-            .ok()
-    });
+    let (endpoint, domain) = (NewKeyView::of(&access, &gateways).endpoint, &action.caller.context.s3_domain);
+    let bucket = endpoint.and_then(|endpoint| linked_bucket(&endpoint, domain.as_deref(), &name));
     let bucket = bucket.ok_or_else(|| Failure::new(Code::ServiceAbsent, "no node serves S3"))?;
     action.for_real().await?;
     let request = format!("bucket: {name:?}, key: {key:?}, signer: {signer:?}, expires_ms: {expires_ms}");

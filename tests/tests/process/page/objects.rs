@@ -1,8 +1,11 @@
 //! The web port reaches buckets with the rights of its node. So it must make the checks of their service itself.
 
+use std::fs;
+
 use serde_json::{Value, json};
-use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::tools::run;
+use xsan_tests::support::wait::{Look, until};
 
 use super::{ask, link};
 
@@ -46,6 +49,33 @@ pub fn check_rights(cluster: &Cluster, base: &str) {
         }
     }
     assert!(act(&tenant, share("ci-logs")).1.contains("you have no key secret"));
+
+    // The name of the link must be in the node's certificate, and its signature must hold.
+    let authority = cluster.directory().join("authority.pem");
+    fs::write(&authority, cluster.run("cluster authority").unwrap()).unwrap();
+    cluster.run("bucket create with.dot").unwrap();
+    put(&admin, "with.dot");
+    for (bucket, start) in [("secret", "secret.s3.test:9000"), ("with.dot", "s3.test:9000/with.dot")] {
+        let look = || {
+            let answer = act(&admin, share(bucket)).1;
+            let url = serde_json::from_str::<Value>(&answer)?["url"].as_str().map(str::to_owned);
+            Ok(url.filter(|url| url.starts_with("https:")).map_or(Look::NotYet(answer), Look::Done))
+        };
+        let url = until("S3 to announce TLS", SETTLE_DEADLINE, look).unwrap();
+        assert!(url.starts_with(&format!("https://{start}/a.html?")), "{url}");
+        let node = format!("::{}:", cluster.node(0).control.ip());
+        let options = [
+            "--silent",
+            "--noproxy",
+            "*",
+            "--cacert",
+            authority.to_str().unwrap(),
+            "--connect-to",
+            &node,
+            &url,
+        ];
+        assert_eq!(run("curl", options).unwrap().stdout, "<p>");
+    }
 
     let granted: Value = serde_json::from_str(&act(&admin, on("download_object")).1).unwrap();
     let url = format!("{base}{}", granted["url"].as_str().unwrap());
