@@ -41,8 +41,10 @@ impl ControlClient {
 
     /// Like [`ControlClient::create_key`], for a key that may only read, or that has its id and secret from elsewhere.
     pub async fn add_key(&self, request: proto::CreateKeyRequest) -> Result<proto::AccessKey, ClientError> {
-        // A node of an older release would ignore both wishes.
-        if request.read_only || !request.access_key.is_empty() {
+        // A node of an older release would ignore these wishes.
+        if !request.access_policy.is_empty() {
+            self.require_level(FeatureLevel::WHOLE_COPIES, &format!("key {}", request.name)).await?;
+        } else if request.read_only || !request.access_key.is_empty() {
             self.require_level(FeatureLevel::BUCKET_RULES, &format!("key {}", request.name)).await?;
         }
         self.call::<calls::CreateKey>(request).await

@@ -138,6 +138,9 @@ pub struct KeyView<'a> {
     pub access_key: &'a str,
     pub buckets: &'a [String],
     pub read_only: bool,
+    /// The JSON that narrows its rights in these buckets.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub access_policy: &'a str,
     pub created_unix_ms: u64,
 }
 
@@ -150,6 +153,7 @@ impl<'a> KeyView<'a> {
             access_key: &key.access_key,
             buckets: &key.buckets,
             read_only: key.read_only,
+            access_policy: &key.access_policy,
             created_unix_ms,
         }
     }

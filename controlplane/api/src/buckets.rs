@@ -11,7 +11,9 @@ use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::objects::bucket_name_problem;
 use xsan_protocol::proto::{self, AccessKey, Bucket, BucketStatus, Webhook};
+use xsan_s3_rights::Policy;
 use xsan_trust::Caller;
 
 use super::error::ApiError;
@@ -145,7 +147,7 @@ pub async fn create_key(
         true => check_import(&request).map(|()| (request.access_key, request.secret_key))?,
         false => (format!("XSAN{}", random_text(ACCESS_KEY_SIGNS, 16)), random_text(SECRET_KEY_SIGNS, 40)),
     };
-    let key = AccessKey {
+    let mut key = AccessKey {
         name: request.name,
         access_key,
         secret_key,
@@ -153,7 +155,21 @@ pub async fn create_key(
         buckets: if request.buckets.is_empty() { vec![all] } else { request.buckets },
         created_unix_ms: unix_ms(),
         user: caller.user.clone().unwrap_or_default(),
+        access_policy: String::new(),
     };
+    if !request.access_policy.is_empty() {
+        check_level(&context.handle.state(), FeatureLevel::WHOLE_COPIES, "keys can have an access policy")?;
+        if key.read_only {
+            return Err(invalid(
+                "key",
+                &key.name,
+                "it cannot be read-only and have an access policy; give one",
+            ));
+        }
+        let may_have = |bucket: &str| bucket_name_problem(bucket).is_none() && key.allows(bucket);
+        key.access_policy = Policy::admit_for_key(&request.access_policy, may_have)
+            .map_err(|error| invalid("key", &key.name, &format!("in its access policy, {error}")))?;
+    }
     context.propose(Command::AddKey(key.clone())).await?;
     Ok(key)
 }

@@ -81,7 +81,7 @@ impl<'a> Tenant<'a> {
         if let Some(prefix) = object.strip_prefix("quota ") {
             return self.owns(prefix) || self.caller.rights.prefix.starts_with(prefix);
         }
-        ["volume ", "file system ", "NVMe host "]
+        ["volume ", "bucket ", "file system ", "NVMe host "]
             .iter()
             .any(|noun| object.strip_prefix(noun).is_some_and(|name| self.owns(name)))
     }

@@ -96,8 +96,9 @@ impl Meta {
             (true, true) => vec![silence()],
             (true, false) => report.problems,
         };
-        let finding = |MetaProblem { store, code, message }| {
+        let finding = |MetaProblem { store, code, message, bucket }| {
             let (check, object, error) = match store {
+                _ if !bucket.is_empty() => (Check::BucketRuleFlawed, format!("bucket {bucket}"), 0),
                 _ if code == u32::from(Code::WebhookBehind.number()) => {
                     (Check::WebhookFailing, catalog.store(store)?.describe(), 0)
                 }
@@ -153,7 +154,7 @@ mod tests {
         let (mut state, meta) = (sample::state(3, 3), Meta::default());
         state.apply(&sample::add_file_system("home", ""));
         let home = state.catalog().stores[0].id;
-        let problem = |store, code| MetaProblem { store, code, message: String::new() };
+        let problem = |store, code| MetaProblem { store, code, ..Default::default() };
         meta.on_report(
             MetaProcess::default(),
             vec![problem(0, 10), problem(home, 202), problem(home + 1, 202)],

@@ -8,6 +8,7 @@
 
 mod api;
 mod database;
+mod flaws;
 mod host;
 mod notifier;
 mod problems;
@@ -128,6 +129,7 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         problems: problems.clone(),
     };
     tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)).boxed());
+    tokio::spawn(flaws::watch(gateway.clone(), parts.guard.trust.clone(), node, problems.clone()).boxed());
     tokio::spawn(parts.serve_s3().boxed());
     tokio::spawn(quotas::count_buckets(gateway.clone(), node).boxed());
     tokio::spawn(host.follow_catalog(gateway.clone()).boxed());

@@ -17,9 +17,24 @@ impl Problems {
 
     /// `store`: the one whose service cannot run or whose notifications wait, or 0.
     pub fn set(&self, store: u64, object: &str, code: Code, problem: &str) {
-        let new = MetaProblem { store, code: code.number().into(), message: format!("{object}: {problem}") };
+        let message = format!("{object}: {problem}");
+        let new = MetaProblem { store, code: code.number().into(), message, bucket: String::new() };
         if self.lock().insert(object.to_owned(), new.clone()).as_ref() != Some(&new) {
             tracing::error!(code = new.code, "{}", new.message);
+        }
+    }
+
+    /// Replaces all flaws in the rules of buckets. Each has the name of its bucket.
+    pub fn set_flaws<'a>(&self, flaws: impl Iterator<Item = (&'a String, String)>) {
+        let mut all = self.lock();
+        let known = BTreeMap::from_iter(all.extract_if(.., |_, problem| !problem.bucket.is_empty()));
+        for (bucket, flaw) in flaws {
+            let object = format!("bucket {bucket}");
+            let message = format!("{object}: {flaw}");
+            if !known.contains_key(&object) {
+                tracing::warn!("{message}");
+            }
+            all.insert(object, MetaProblem { message, bucket: bucket.clone(), ..MetaProblem::default() });
         }
     }
 

@@ -9,14 +9,18 @@
 mod facts;
 mod terms;
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use s3s::{S3Error, S3Result, s3_error};
 use xsan_meta_core::proto::{BucketRecord, Refusal};
 use xsan_meta_gateway::{Assumption, Bucket, Gateway};
 use xsan_protocol::error::Code;
+use xsan_protocol::limits::ACCESS_KEYS_MAX;
 use xsan_protocol::proto::AccessKey;
-use xsan_s3_rights::{Acl, Action, Caller, Denial, Principal, Question, Rules, Verdict, decide, may_allow};
+use xsan_s3_rights::{
+    Acl, Action, Caller, Denial, Policy, Principal, Question, Rules, Verdict, decide, may_allow,
+};
 use xsan_trust::Trust;
 
 pub use facts::{Sender, Step, Subject};
@@ -37,6 +41,8 @@ pub struct Access {
     pub gateway: Gateway,
     trust: Trust,
     kept: Arc<Kept>,
+    /// The parsed policies of keys, by their text.
+    key_policies: Arc<Mutex<HashMap<String, Arc<Policy>>>>,
 }
 
 /// The relation of a sender to a bucket.
@@ -89,7 +95,25 @@ pub fn denied(sender: &Sender, action: Option<Action>, bucket: &str) -> S3Error 
 
 impl Access {
     pub fn new(gateway: Gateway, trust: Trust) -> Self {
-        Self { gateway, trust, kept: Arc::default() }
+        Self { gateway, trust, kept: Arc::default(), key_policies: Arc::default() }
+    }
+
+    /// The policy of a key, if it has one.
+    pub fn policy_of(&self, key: &AccessKey) -> S3Result<Option<Arc<Policy>>> {
+        if key.access_policy.is_empty() {
+            return Ok(None);
+        } else if let Some(known) = lock(&self.key_policies).get(&key.access_policy) {
+            return Ok(Some(Arc::clone(known)));
+        }
+        let policy = Arc::new(Policy::parse_of_key(&key.access_policy).map_err(|error| {
+            s3_error!(AccessDenied, "in the access policy of key {}, {error}; replace the key", key.name)
+        })?);
+        let mut all = lock(&self.key_policies);
+        if all.len() > ACCESS_KEYS_MAX {
+            all.clear();
+        }
+        all.insert(key.access_policy.clone(), Arc::clone(&policy));
+        Ok(Some(policy))
     }
 
     /// Whether a user may use a bucket. `None`: there is no such user.
@@ -115,30 +139,38 @@ impl Access {
         }
     }
 
+    fn visit(&self, sender: &Arc<Sender>, name: &str) -> Visit {
+        Visit {
+            lock_days_max: self.gateway.lock_days_max(name),
+            sender: Arc::clone(sender),
+            bucket: name.to_owned(),
+            has_bucket: sender.has_bucket(name),
+            is_foreign: sender.key.as_ref().is_some_and(|key| self.is_foreign_key(key, name)),
+            is_public_blocked: self.gateway.link().catalog().blocks_public_access,
+        }
+    }
+
+    /// Refuses a sender who would not have an action in a new bucket.
+    pub fn check_creation(&self, sender: &Arc<Sender>, name: &str, action: Action) -> S3Result {
+        let terms = Terms::new(name, &BucketRecord::default());
+        self.visit(sender, name).check(&terms, &Subject::new(action, None, None))
+    }
+
     /// Finds a bucket and its settings. `action` only words a refusal: the caller must ask the gate for it.
     pub async fn open(&self, sender: &Arc<Sender>, name: &str, action: Option<Action>) -> S3Result<Gate> {
-        let has_bucket = sender.key.as_ref().is_some_and(|key| key.allows(name));
-        let is_foreign = sender.key.as_ref().is_some_and(|key| self.is_foreign_key(key, name));
-        let bucket = match self.gateway.bucket(name).await {
-            _ if is_foreign => return Err(denied(sender, action, name)),
-            Err(refusal) if refusal.reason() == Code::BucketNotFound && !has_bucket => {
+        let bucket = self.gateway.bucket(name).await;
+        let visit = self.visit(sender, name);
+        let bucket = match bucket {
+            _ if visit.is_foreign => return Err(denied(sender, action, name)),
+            Err(refusal) if refusal.reason() == Code::BucketNotFound && !visit.has_bucket => {
                 return Err(denied(sender, action, name));
             }
             bucket => bucket.or_s3()?,
         };
-        let (bucket_id, is_public_blocked) =
-            ((bucket.record.store, bucket.record.id), self.gateway.link().catalog().blocks_public_access);
+        let bucket_id = (bucket.record.store, bucket.record.id);
         let (terms, is_fresh) = match self.kept.get(bucket_id) {
             Some(terms) => (terms, false),
             None => (self.kept.learn(bucket_id, name, &bucket.settings().await.or_s3()?), true),
-        };
-        let visit = Visit {
-            lock_days_max: self.gateway.lock_days_max(name),
-            sender: Arc::clone(sender),
-            bucket: name.to_owned(),
-            has_bucket,
-            is_foreign,
-            is_public_blocked,
         };
         let state = Mutex::new(State { terms, is_fresh, checks: Vec::new() });
         let permit = Arc::new(Permit { visit, bucket_id, kept: Arc::clone(&self.kept), state });
@@ -160,6 +192,7 @@ impl Visit {
             has_bucket: self.has_bucket,
             is_read_only: key.read_only,
             is_foreign: self.is_foreign,
+            policy: self.sender.policy.as_deref(),
         });
         let question = Question {
             caller,
@@ -186,8 +219,13 @@ impl Visit {
             Verdict::Denied(Denial::NotAllowed) if comes_with_put() => Ok(()),
             Verdict::Denied(Denial::Explicit) if self.has_bucket => Err(s3_error!(
                 AccessDenied,
-                "the policy of bucket {} denies s3:{}",
+                "the policy of bucket {}{} denies s3:{}",
                 self.bucket,
+                self.sender
+                    .policy
+                    .as_ref()
+                    .map(|_| format!(" or of key {}", self.sender.name()))
+                    .unwrap_or_default(),
                 subject.action.name()
             )),
             _ => Err(denied(&self.sender, Some(subject.action), &self.bucket)),
@@ -242,10 +280,15 @@ impl Gate {
         Ok(())
     }
 
+    /// Whether the sender has a right that only adds to an answer. The service must have taken the call.
+    pub fn permits(&self, subject: &Subject) -> bool {
+        self.permit.visit.check(&self.terms(), subject).is_ok()
+    }
+
     /// Refuses an action on a missing key, unless the sender may learn that it is missing.
     pub fn check_listing(&self, missing: &Subject) -> S3Result {
-        let (visit, subject) = (&self.permit.visit, missing.listing());
-        let may_list = visit.has_bucket || visit.check(&self.terms(), &subject).is_ok();
+        let visit = &self.permit.visit;
+        let may_list = visit.has_bucket && visit.sender.policy.is_none() || self.permits(&missing.listing());
         if may_list { Ok(()) } else { Err(denied(&visit.sender, Some(missing.action), &visit.bucket)) }
     }
 

@@ -28,6 +28,9 @@ use s3s::{S3, S3Request, S3Response, S3Result, TrailingHeaders, dto, s3_error};
 use xsan_meta_gateway::Bucket;
 use xsan_protocol::feature::FeatureLevel;
 
+pub use lifecycle::flaw as expiry_flaw;
+pub use listing::extras;
+
 use crate::access::{Access, Gate, Sender, Subject};
 use crate::error::OrS3;
 use crate::request::auth::{self, Admitted};

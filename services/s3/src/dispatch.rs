@@ -22,7 +22,7 @@ use xsan_trust::audit::Audit;
 
 use crate::access::Access;
 use crate::audit::{claimed_key, record};
-use crate::calls::Calls;
+use crate::calls::{Calls, extras};
 use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUMENT_BYTES_MAX};
 use crate::memory::{self, Budget, Memory};
 use crate::request::auth::Keys;
@@ -186,18 +186,23 @@ impl Dispatcher {
         let (is_read, has_bare_etag) =
             (head.method == Method::GET, head.headers.contains_key("x-amz-object-attributes"));
         let reply = verified::call(&self.service, head, body).await.map_err(error::of_s3s)?;
+        let reply = match exchange.listed_extras.get() {
+            Some(listed) => reply.map(|body| extras::insert(body, listed)),
+            None => reply,
+        };
         let reply = if has_bare_etag { reply.map(unquote_etag) } else { reply }.map(escape_returns);
         if is_read { with_share(reply, &self.memory.listings) } else { Ok(reply) }
     }
 }
 
-/// s3s refuses a region with capitals, such as the default `US` of s3cmd. After this reply of AWS, clients sign again.
+/// s3s refuses a region with other characters, such as the default `US` of s3cmd. After this reply of AWS, clients sign again.
 fn wrong_region(head: &Parts) -> Option<HttpResponse> {
     let (before, _) = header(&head.headers, "authorization")?.split_once("/s3/aws4_request")?;
-    let region =
-        before.rsplit('/').next().filter(|region| region.bytes().any(|byte| byte.is_ascii_uppercase()));
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let region = before.rsplit('/').next().filter(|region| !region.chars().all(is_plain));
     let text = |_| {
-        let (message, region) = ("the name of a region has no capital letters", wire::DEFAULT_REGION);
+        let (message, region) =
+            ("use a region of lower-case letters, digits and hyphens", wire::DEFAULT_REGION);
         format!(
             "<Error><Code>AuthorizationHeaderMalformed</Code><Message>{message}</Message><Region>{region}</Region></Error>"
         )

@@ -22,6 +22,7 @@ mod cors;
 mod dispatch;
 mod encryption;
 mod error;
+pub mod flaws;
 mod form;
 mod limits;
 mod lock;

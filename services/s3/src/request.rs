@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use bytes::Bytes;
 use http::HeaderMap;
 use s3s::{S3Error, S3Result};
 
@@ -51,6 +52,10 @@ pub struct Exchange {
     room: Mutex<Room>,
     /// Set for a call whose body is XML, before the body is read.
     document: OnceLock<document::Expected>,
+    /// That XML once it is checked, for the elements that s3s does not know.
+    pub document_text: OnceLock<Bytes>,
+    /// The elements that s3s cannot write, for each object or version of a listing.
+    pub listed_extras: OnceLock<Vec<String>>,
     /// An error of the body or of a repeated check. s3s or the gateway would report another one.
     fault: Mutex<Option<S3Error>>,
     has_unread_body: AtomicBool,
@@ -78,6 +83,8 @@ impl Exchange {
             client,
             room: Mutex::default(),
             document: OnceLock::new(),
+            document_text: OnceLock::new(),
+            listed_extras: OnceLock::new(),
             fault: Mutex::default(),
             has_unread_body: AtomicBool::new(false),
             is_copying: AtomicBool::new(false),

@@ -2,6 +2,8 @@
 //!
 //! `tools/setup clients` installs them. They get no variable, proxy or configuration file of the host.
 
+#[path = "s3/opentofu.rs"]
+mod opentofu;
 #[path = "s3/programs.rs"]
 mod programs;
 
@@ -218,6 +220,7 @@ fn each_call_obeys_keys_tenants_and_policies() {
         .env("AWS_CA_BUNDLE", authority);
     python
         .env("TENANT_KEY", ["access_key", "secret_key"].map(|field| key[field].as_str().unwrap()).join(" "));
+    python.env("TENANT_CREDENTIALS", cluster.credentials_file("web"));
     Answer::of(python.env("XSAN_CREDENTIALS", cluster.credentials_file("operator")))
         .unwrap()
         .succeeded()
@@ -227,6 +230,11 @@ fn each_call_obeys_keys_tenants_and_policies() {
 /// These take minutes with a debug build.
 mod large {
     use super::{Cluster, NodeOptions, Servers};
+
+    #[test]
+    fn opentofu_creates_changes_and_destroys_a_bucket() {
+        super::opentofu::manage_a_bucket();
+    }
 
     #[test]
     fn rclone_uploads_one_gib_in_parts() {

@@ -1,7 +1,8 @@
 //! `xsan-cli key`: the access keys of S3 clients.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
@@ -22,7 +23,8 @@ const ENDPOINT_WAIT: Duration = Duration::from_secs(5);
 pub enum KeyCommand {
     /// Create an access key. Its secret is shown only once
     #[command(after_help = "Examples:\n  xsan-cli key create admin\n  \
-        xsan-cli --json key create backup --buckets 'photos*'")]
+        xsan-cli --json key create backup --buckets 'photos*'\n  \
+        xsan-cli key create loki --access-policy loki.json")]
     Create {
         /// Name of the key
         name: String,
@@ -66,17 +68,30 @@ pub struct Rights {
     /// Let it only read and list them
     #[arg(long)]
     read_only: bool,
+    /// File with a policy as for a user of AWS. In its buckets, the key then has only the rights that this allows
+    #[arg(long, value_name = "FILE", conflicts_with = "read_only")]
+    access_policy: Option<PathBuf>,
 }
 
 impl Rights {
-    fn request(self, name: &str) -> CreateKeyRequest {
-        CreateKeyRequest {
+    fn request(self, name: &str) -> Result<CreateKeyRequest, Failure> {
+        Ok(CreateKeyRequest {
             name: name.to_owned(),
             buckets: self.buckets,
             read_only: self.read_only,
+            access_policy: self.access_policy.as_deref().map(read_policy).transpose()?.unwrap_or_default(),
             ..Default::default()
-        }
+        })
     }
+}
+
+/// In a request, an empty text would mean a key with all rights.
+fn read_policy(path: &Path) -> Result<String, Failure> {
+    match fs::read_to_string(path) {
+        Ok(text) if text.is_empty() => Err(io::Error::other("it is empty, and must hold a policy")),
+        text => text,
+    }
+    .map_err(|error| Failure::unusable(path.display(), error))
 }
 
 /// Runs a command, and returns its output.
@@ -86,13 +101,13 @@ pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> 
             let request = CreateKeyRequest {
                 access_key,
                 secret_key: secret::read(&secret_file)?,
-                ..rights.request(&name)
+                ..rights.request(&name)?
             };
             let key = client.add_key(request).await.about("key", &name)?;
             Ok(if as_json { json(KeyView::of(&key)) } else { format!("key {name} imported") })
         }
         KeyCommand::Create { name, rights } => {
-            let key = client.add_key(rights.request(&name)).await.about("key", &name)?;
+            let key = client.add_key(rights.request(&name)?).await.about("key", &name)?;
             // The key exists, so no error may keep its secret from the user.
             let gateways = timeout(ENDPOINT_WAIT, client.list_gateways()).await.ok().and_then(Result::ok);
             let view = NewKeyView::of(&key, &gateways.unwrap_or_default());
@@ -114,7 +129,12 @@ pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> 
 }
 
 fn buckets(key: &KeyView) -> String {
-    format!("{}{}", key.buckets.join(","), if key.read_only { " (read-only)" } else { "" })
+    let limit = match (key.read_only, key.access_policy) {
+        (true, _) => " (read-only)",
+        (false, "") => "",
+        (false, _) => " (access policy)",
+    };
+    format!("{}{limit}", key.buckets.join(","))
 }
 
 fn created(view: NewKeyView) -> String {

@@ -123,7 +123,14 @@ type Mount = { node: string; mount_point: string | null; open_files: number; loc
 type Files = Stored & { node: string | null; file_count: Maybe; used_bytes: Maybe; clients: Mount[] | null };
 
 type User = { name: string; role: string; prefix: string | null; created_unix_ms: number };
-type AccessKey = { name: string; access_key: string; buckets: string[]; read_only: boolean; user: string | null };
+type AccessKey = {
+  name: string;
+  access_key: string;
+  buckets: string[];
+  read_only: boolean;
+  access_policy?: string;
+  user: string | null;
+};
 type Quota = Record<`${'used_bytes' | 'provisioned_bytes' | 'names' | 'iops' | 'rate'}_max`, Maybe> & {
   prefix: string;
   is_full: boolean;

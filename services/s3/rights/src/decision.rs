@@ -1,12 +1,12 @@
 //! The decision about one action of one caller.
 //!
 //! 1. A tenant's key stays within the tenant's prefix. Anonymous callers stay out while a switch blocks them.
-//! 2. A denial in the bucket's policy wins.
-//! 3. The key's own rights, the policy, or an ACL may allow the action.
+//! 2. A denial in the policy of the bucket or of the key wins.
+//! 3. The key's own rights, the bucket's policy, or an ACL may allow the action. A key's policy narrows its own rights.
 
 use crate::action::Action;
 use crate::condition::Facts;
-use crate::policy::Policy;
+use crate::policy::{Policy, Statement};
 
 /// The holder of an access key.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +20,14 @@ pub struct Caller<'a> {
     pub is_read_only: bool,
     /// Whether the key is a tenant's, and the bucket is not.
     pub is_foreign: bool,
+    pub policy: Option<&'a Policy>,
+}
+
+impl Caller<'_> {
+    /// Whether the key has an action, as far as its patterns decide.
+    const fn may_own(&self, action: Action) -> bool {
+        self.has_bucket && (action.is_read() || !self.is_read_only)
+    }
 }
 
 /// A canned ACL.
@@ -115,19 +123,28 @@ pub enum Denial {
     NotAllowed,
 }
 
+/// The statements of the caller's key and of the bucket. Those of the key allow nothing beyond its patterns.
+fn statements<'a>(rules: &'a Rules, question: &Question<'a>) -> impl Iterator<Item = &'a Statement> {
+    let may_own = question.caller.is_some_and(|caller| caller.may_own(question.action));
+    let of_key = question.caller.and_then(|caller| caller.policy).into_iter();
+    let of_key = of_key.flat_map(|policy| &policy.statements).filter(move |one| may_own || !one.allows);
+    of_key.chain(rules.policy.iter().flat_map(|policy| &policy.statements))
+}
+
 pub fn decide(rules: &Rules, question: &Question<'_>) -> Verdict {
     let Question { caller, action, bucket, key, .. } = *question;
     if caller.map_or(question.is_public_blocked, |caller| caller.is_foreign) {
         return Verdict::Denied(Denial::NotAllowed);
     }
     let blocks = if question.is_public_blocked { Blocks::ALL } else { rules.blocks };
-    let is_own = caller.is_some_and(|caller| caller.has_bucket && (action.is_read() || !caller.is_read_only));
+    let is_own = caller.is_some_and(|caller| caller.may_own(action) && caller.policy.is_none());
     // `None` stands for an answer that is not known yet.
     let (mut is_allowed, mut is_denied) =
         (if is_own { Some(true) } else { acl_allows(rules, blocks, question) }, Some(false));
-    if let Some(policy) = &rules.policy {
+    let mut statements = statements(rules, question).peekable();
+    if statements.peek().is_some() {
         let resource = key.map_or_else(|| bucket.to_owned(), |key| format!("{bucket}/{key}"));
-        for statement in &policy.statements {
+        for statement in statements {
             let is_ignored = || blocks.ignores_public_policy && (caller.is_none() || statement.is_public());
             let answer = match statement.allows {
                 true if is_allowed == Some(true) || is_ignored() => continue,
@@ -155,9 +172,9 @@ pub fn may_allow(rules: &Rules, question: &Question<'_>) -> bool {
     let is_blocked = question
         .caller
         .map_or(question.is_public_blocked || rules.blocks.ignores_public_policy, |caller| caller.is_foreign);
-    let mut statements = rules.policy.iter().flat_map(|policy| &policy.statements);
     decide(&bare, question) == Verdict::Allowed
-        || !is_blocked && statements.any(|statement| statement.allows && statement.is_about(question))
+        || !is_blocked
+            && statements(rules, question).any(|statement| statement.allows && statement.is_about(question))
 }
 
 /// The ACL of a bucket is about its listings and writes. Only that of an object lets a caller read it.

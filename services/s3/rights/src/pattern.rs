@@ -44,10 +44,25 @@ impl Pattern {
         self.text.contains('*') || self.text.split_once('/').is_some_and(|(_, key)| !key.is_empty())
     }
 
+    /// Whether this resource matches some bucket itself.
+    pub fn names_buckets(&self) -> bool {
+        !self.text.contains('/')
+    }
+
+    /// The bucket of this resource, if it can match no other.
+    pub fn only_bucket(&self) -> Option<&str> {
+        Some(bucket_of(&self.text)).filter(|bucket| !bucket.contains(['*', '?', '$']))
+    }
+
     /// Whether it matches one text only, for all callers.
     pub fn is_fixed(&self) -> bool {
         !self.has_variable && !self.text.contains(['*', '?'])
     }
+}
+
+/// The first part of a resource.
+pub fn bucket_of(resource: &str) -> &str {
+    resource.split_once('/').map_or(resource, |(bucket, _)| bucket)
 }
 
 fn with_name(text: &str, name: &str) -> String {

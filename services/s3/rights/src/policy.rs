@@ -1,4 +1,4 @@
-//! The policy of a bucket, in the language of AWS: its parser, and the match of one statement.
+//! The policy of a bucket or of a key, in the language of AWS: its parser, and the match of one statement.
 
 use crate::action::{self, Action};
 use crate::condition::Condition;
@@ -8,11 +8,14 @@ use crate::pattern::{self, Pattern};
 
 /// Largest policy, as at AWS.
 pub const POLICY_BYTES_MAX: usize = 20 << 10;
+/// Largest policy of a key without its white space, as for a managed one at AWS. Every node holds all of them.
+const KEY_POLICY_BYTES_MAX: usize = 6 << 10;
 /// Most resources and values of conditions together. Each request may be compared with all of them.
 const TEXTS_MAX: usize = 500;
 const VERSION: &str = "2012-10-17";
 /// The version of a policy that names none. It has no variables.
 const FIRST_VERSION: &str = "2008-10-17";
+const LIST_BUCKETS: &str = "s3:ListAllMyBuckets";
 const RESOURCE_START: &str = "arn:aws:s3:::";
 /// Characters of the policy's own text that an error shows.
 const QUOTE_CHARS: usize = 80;
@@ -140,10 +143,15 @@ fn in_policy(name: &str) -> String {
     format!("s3:{}", name.to_ascii_lowercase())
 }
 
-fn actions((json, is_negated): (&Json, bool)) -> Result<Vec<Action>, PolicyError> {
+/// Whether an action, such as `ec2:CreateVolume`, is one of another service than S3.
+fn is_of_other_service(action: &str) -> bool {
+    action.split_once(':').is_some_and(|(service, _)| !pattern::matches(&service.to_ascii_lowercase(), "s3"))
+}
+
+fn actions(texts: &[&str], is_negated: bool) -> Result<Vec<Action>, PolicyError> {
     let known = Vec::from_iter(Action::ALL.iter().map(|action| in_policy(action.name())));
     let unused = Vec::from_iter(action::UNUSED.iter().map(|name| in_policy(name)));
-    let patterns = Vec::from_iter(texts("Action", json)?.into_iter().map(str::to_ascii_lowercase));
+    let patterns = Vec::from_iter(texts.iter().map(|text| text.to_ascii_lowercase()));
     // A misspelt action in a denial would protect nothing.
     let is_unknown = |text: &&String| !known.iter().chain(&unused).any(|name| pattern::matches(text, name));
     if let Some(unknown) = patterns.iter().find(is_unknown) {
@@ -155,7 +163,8 @@ fn actions((json, is_negated): (&Json, bool)) -> Result<Vec<Action>, PolicyError
 
 /// The terms of all statements of one policy.
 struct Parser<'a> {
-    bucket: &'a str,
+    /// `None`: the policy is that of a key.
+    bucket: Option<&'a str>,
     /// Whether any bucket in a resource stands for this one.
     is_stored: bool,
     has_variables: bool,
@@ -174,12 +183,13 @@ impl Parser<'_> {
 
     fn resource(&self, text: &str) -> Result<Pattern, PolicyError> {
         let path = text.strip_prefix(RESOURCE_START).or((text == "*").then_some(text));
-        let is_here = |path: &&str| pattern::matches(path.split('/').next().unwrap_or_default(), self.bucket);
-        let elsewhere =
-            || wrong("the resource", text, &format!("is not below {RESOURCE_START}{}", self.bucket));
+        let bucket = self.bucket.unwrap_or_default();
+        let is_here =
+            |path: &&str| self.bucket.is_none() || pattern::matches(pattern::bucket_of(path), bucket);
+        let elsewhere = || wrong("the resource", text, &format!("is not below {RESOURCE_START}{bucket}"));
         let renamed = path
             .filter(|_| self.is_stored)
-            .map(|path| format!("{}{}", self.bucket, path.find('/').map_or("", |slash| &path[slash..])));
+            .map(|path| format!("{bucket}{}", path.find('/').map_or("", |slash| &path[slash..])));
         Pattern::new(path.filter(is_here).or(renamed.as_deref()).ok_or_else(elsewhere)?, self.has_variables)
             .map_err(|problem| wrong("the resource", text, problem))
     }
@@ -200,7 +210,32 @@ impl Parser<'_> {
         Ok(all)
     }
 
-    fn statement(&mut self, json: &Json) -> Result<Statement, PolicyError> {
+    fn principals(&self, fields: &Fields<'_>, allows: bool) -> Result<Listed<Principal>, PolicyError> {
+        if self.bucket.is_none() {
+            // The manuals of Loki and rclone name the account or user at AWS. The key takes its place.
+            let is_holder = |json: &Json| {
+                let names =
+                    Fields::of(json, "a principal", &["AWS"]).ok().and_then(|all| all.get("AWS")?.texts());
+                allows
+                    && names.is_some_and(|names| names.iter().all(|name| name.starts_with("arn:aws:iam::")))
+            };
+            return match fields.get("NotPrincipal").is_none() && fields.get("Principal").is_none_or(is_holder)
+            {
+                true => Ok(Listed { items: Vec::new(), is_negated: true }),
+                false => {
+                    Err(wrong("a statement", "", "names other callers than the key; remove its principal"))
+                }
+            };
+        }
+        let (named, is_negated) = fields.either("Principal")?;
+        if allows && is_negated {
+            return Err(wrong("NotPrincipal", "", "is allowed only with Deny"));
+        }
+        Ok(Listed { items: principals(named)?, is_negated })
+    }
+
+    /// `None`: it gives a key only rights in other services.
+    fn statement(&mut self, json: &Json) -> Result<Option<Statement>, PolicyError> {
         let known = [
             "Sid",
             "Effect",
@@ -218,39 +253,63 @@ impl Parser<'_> {
             Some("Deny") => false,
             _ => return Err(wrong("Effect", "", "must be Allow or Deny")),
         };
-        let (named, is_negated) = fields.either("Principal")?;
-        if allows && is_negated {
-            return Err(wrong("NotPrincipal", "", "is allowed only with Deny"));
+        let principals = self.principals(&fields, allows)?;
+        let (named, is_negated) = fields.either("Action")?;
+        let mut named = texts("Action", named)?;
+        let (paths, are_others) = fields.either("Resource")?;
+        let mut paths = self.counted("Resource", paths)?;
+        // Manuals also grant rights in other services. Leaving these out never allows more.
+        if self.bucket.is_none()
+            && allows
+            && !is_negated
+            && named.iter().any(|text| is_of_other_service(text))
+        {
+            named.retain(|text| !is_of_other_service(text));
+            paths.retain(|text| are_others || !text.starts_with("arn:") || text.starts_with(RESOURCE_START));
+            if named.is_empty() {
+                return Ok(None);
+            }
         }
-        let principals = Listed { items: principals(named)?, is_negated };
-        let (named, is_negated) = fields.either("Resource")?;
-        let resources = self.counted("Resource", named)?.into_iter().map(|text| self.resource(text));
-        let resources = Listed { items: resources.collect::<Result<_, _>>()?, is_negated };
+        if self.bucket.is_none()
+            && !allows
+            && !is_negated
+            && named.iter().any(|text| text.eq_ignore_ascii_case(LIST_BUCKETS))
+        {
+            return Err(wrong(
+                "the action",
+                LIST_BUCKETS,
+                "cannot be denied; a key lists only its own buckets",
+            ));
+        }
+        let items = paths.into_iter().map(|text| self.resource(text)).collect::<Result<_, _>>()?;
+        let resources = Listed { items, is_negated: are_others };
         let conditions =
             fields.get("Condition").map(|json| self.conditions(json)).transpose()?.unwrap_or_default();
-        let (named, is_negated) = fields.either("Action")?;
-        let mut actions = actions((named, is_negated))?;
-        let flaw = if is_negated || resources.is_negated { None } else { self.flaw(named, &resources.items) };
+        let mut actions = actions(&named, is_negated)?;
+        let flaw = if is_negated || are_others { None } else { self.flaw(&named, &resources.items) };
         if !allows && !is_negated {
             // As in MinIO. At AWS, `versionId=null` passes a denial of `GetObject`.
             actions.extend(actions.clone().into_iter().map(Action::of_version));
         }
-        Ok(Statement { allows, principals, actions, resources, conditions, flaw })
+        Ok(Some(Statement { allows, principals, actions, resources, conditions, flaw }))
     }
 
     /// A denial of `DeleteObject` on the bucket itself would protect nothing. A wildcard needs only one action that applies.
-    fn flaw(&self, actions: &Json, resources: &[Pattern]) -> Option<PolicyError> {
+    fn flaw(&self, actions: &[&str], resources: &[Pattern]) -> Option<PolicyError> {
         let has_objects = resources.iter().any(Pattern::names_objects);
-        let has_bucket = resources.iter().any(|resource| resource.matches(None, self.bucket));
+        let has_bucket = resources.iter().any(|resource| match self.bucket {
+            Some(bucket) => resource.matches(None, bucket),
+            None => resource.names_buckets(),
+        });
         let applies = |action: &&Action| if action.is_about_object() { has_objects } else { has_bucket };
-        actions.texts()?.into_iter().find_map(|text| {
+        actions.iter().find_map(|text| {
             let pattern = text.to_ascii_lowercase();
             let is_meant = |action: &&Action| pattern::matches(&pattern, &in_policy(action.name()));
             let mut meant = Action::ALL.iter().filter(is_meant);
             let keys = if meant.clone().next()?.is_about_object() { "/*" } else { "" };
             let problem = format!(
                 "applies to no resource of its statement; it needs {RESOURCE_START}{}{keys}",
-                self.bucket
+                self.bucket.unwrap_or("BUCKET")
             );
             meant.find(applies).is_none().then(|| wrong("the action", text, &problem))
         })
@@ -260,15 +319,51 @@ impl Parser<'_> {
 impl Policy {
     /// Parses the policy of a bucket.
     pub fn parse(bucket: &str, text: &[u8]) -> Result<Self, PolicyError> {
-        Self::read(bucket, text, false)
+        Self::read(Some(bucket), text, false)
     }
 
     /// Parses a policy that a bucket has already. The copy of a bucket, as in a rehearsal, has another name than in its policy.
     pub fn parse_stored(bucket: &str, text: &[u8]) -> Result<Self, PolicyError> {
-        Self::read(bucket, text, true)
+        Self::read(Some(bucket), text, true)
     }
 
-    fn read(bucket: &str, text: &[u8], is_stored: bool) -> Result<Self, PolicyError> {
+    /// Parses the policy of a key. Its statements are about that key, and may name any bucket.
+    pub fn parse_of_key(text: &str) -> Result<Self, PolicyError> {
+        Self::read(None, text.as_bytes(), false)
+    }
+
+    /// Checks the policy of a new key, and returns it without white space. `may_have`: whether the key can use a bucket.
+    pub fn admit_for_key(text: &str, may_have: impl Fn(&str) -> bool) -> Result<String, PolicyError> {
+        let policy = Self::parse_of_key(text)?;
+        policy.check_effect(|_| false)?;
+        let grants = policy.statements.iter().filter(|one| one.allows && !one.resources.is_negated);
+        let mut buckets = grants.flat_map(|one| &one.resources.items).filter_map(Pattern::only_bucket);
+        if let Some(bucket) = buckets.find(|bucket| !may_have(bucket)) {
+            return Err(wrong("the bucket", bucket, "has no valid name that a pattern of the key matches"));
+        } else if policy.statements.is_empty() {
+            return Err(wrong("the policy", "", "has no statement about S3"));
+        }
+        let json: serde_json::Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| wrong("the policy", "", &format!("is no JSON: {error}")))?;
+        let too_long =
+            format!("has more than {KEY_POLICY_BYTES_MAX} bytes without white space; use wildcards");
+        Some(json.to_string())
+            .filter(|text| text.len() <= KEY_POLICY_BYTES_MAX)
+            .ok_or_else(|| wrong("the policy", "", &too_long))
+    }
+
+    /// Whether the policy of the key `name` allows anything in a bucket.
+    pub fn reaches(&self, name: &str, bucket: &str) -> bool {
+        let is_it = |resource: &Pattern| {
+            resource
+                .for_caller(Some(name))
+                .is_some_and(|path| pattern::matches(pattern::bucket_of(&path), bucket))
+        };
+        let mut grants = self.statements.iter().filter(|one| one.allows && !one.actions.is_empty());
+        grants.any(|one| one.resources.is_negated || one.resources.items.iter().any(is_it))
+    }
+
+    fn read(bucket: Option<&str>, text: &[u8], is_stored: bool) -> Result<Self, PolicyError> {
         if text.len() > POLICY_BYTES_MAX {
             return Err(wrong("the policy", "", &format!("has more than {POLICY_BYTES_MAX} bytes")));
         }
@@ -283,12 +378,13 @@ impl Policy {
         let listed = fields.get("Statement").map(Json::items).filter(|items| !items.is_empty());
         let listed = listed.ok_or_else(|| wrong("the policy", "", "has no statement"))?;
         let mut parser = Parser { bucket, is_stored, has_variables, text_count: 0 };
-        Ok(Self { statements: listed.iter().map(|json| parser.statement(json)).collect::<Result<_, _>>()? })
+        let statements = listed.iter().filter_map(|json| parser.statement(json).transpose());
+        Ok(Self { statements: statements.collect::<Result<_, _>>()? })
     }
 
     /// Refuses a statement that cannot do what it says. `is_foreign`: whether a tenant's prefix keeps a principal out.
     ///
-    /// Only new policies get this check. A stored one that failed to parse would refuse all requests.
+    /// It is no part of parsing, because a stored policy that failed to parse would refuse all requests.
     pub fn check_effect(&self, is_foreign: impl Fn(&Principal) -> bool) -> Result<(), PolicyError> {
         self.statements.iter().try_for_each(|statement| {
             let mut granted = statement.principals.items.iter().filter(|_| statement.allows);

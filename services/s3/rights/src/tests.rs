@@ -7,6 +7,7 @@ const OWNER: Caller<'static> = Caller {
     access_key: "KEY1",
     user: "",
     has_bucket: true,
+    policy: None,
     is_read_only: false,
     is_foreign: false,
 };
@@ -238,5 +239,70 @@ fn an_action_needs_a_resource_of_its_kind() {
         let error = parse(&[statement("Deny", &changes)]).unwrap().check_effect(|_| false).err();
         let text = error.map(|error| error.to_string());
         assert_eq!(text.as_ref().and_then(|text| text.split(":::").nth(1)), needed, "{changes}");
+    }
+}
+
+fn of_key(statements: &Value) -> Result<Policy, PolicyError> {
+    let text = json!({ "Version": "2012-10-17", "Statement": statements }).to_string();
+    Policy::parse_of_key(&Policy::admit_for_key(&text, |bucket| bucket != "foreign")?)
+}
+
+#[test]
+fn the_policy_of_a_key_only_narrows_its_rights() {
+    let policy = of_key(&json!([
+        { "Effect": "Allow", "Action": ["s3:GetObject", "kms:Decrypt"], "Resource": ["arn:aws:s3:::b*/${aws:username}/*", "arn:aws:kms:a"] },
+        { "Effect": "Allow", "Action": "s3:ListAllMyBuckets", "Resource": "*" },
+        { "Effect": "Deny", "Action": "s3:DeleteObject", "Resource": "*" },
+    ]))
+    .unwrap();
+    assert_eq!(["box", "other"].map(|bucket| policy.reaches("anna", bucket)), [true, false]);
+    let (anna, open) = (
+        Caller { has_bucket: true, policy: Some(&policy), ..OTHER },
+        rules(&[statement("Allow", &json!({}))]),
+    );
+    let (closed, refused) = (rules(&[statement("Deny", &json!({}))]), Verdict::Denied(Denial::NotAllowed));
+    for (caller, rules, action, expected) in [
+        (anna, &Rules::default(), Action::GetObject, Verdict::Allowed),
+        (anna, &Rules::default(), Action::PutObject, refused),
+        (Caller { name: "bert", ..anna }, &Rules::default(), Action::GetObject, refused),
+        (Caller { has_bucket: false, ..anna }, &Rules::default(), Action::GetObject, refused),
+        (Caller { is_foreign: true, ..anna }, &open, Action::GetObject, refused),
+        (anna, &open, Action::PutObject, Verdict::Allowed),
+        (
+            Caller { has_bucket: false, ..anna },
+            &open,
+            Action::DeleteObjectVersion,
+            Verdict::Denied(Denial::Explicit),
+        ),
+        (anna, &closed, Action::GetObject, Verdict::Denied(Denial::Explicit)),
+    ] {
+        assert_eq!(
+            decide(rules, &Question { caller: Some(caller), ..question(None, action) }),
+            expected,
+            "{caller:?} {action:?}"
+        );
+    }
+}
+
+#[test]
+fn a_policy_of_a_key_that_cannot_do_what_it_says_is_refused() {
+    let long = Vec::from_iter((0..300).map(|index| format!("arn:aws:s3:::box/{index}/*")));
+    for (changes, expected) in [
+        (json!({ "Principal": "*" }), "other callers"),
+        (json!({ "Effect": "Deny", "Principal": { "AWS": "arn:aws:iam::1:user/a" } }), "other callers"),
+        (json!({ "Action": "ec2:CreateVolume" }), "no statement about S3"),
+        (json!({ "Effect": "Deny", "Action": "s4:DeleteObject" }), "not known"),
+        (json!({ "Effect": "Deny", "Action": "s3:ListAllMyBuckets" }), "cannot be denied"),
+        (json!({ "Resource": "arn:aws:s3:::box" }), "BUCKET/*"),
+        (json!({ "Action": "s3:ListBucket" }), "no resource"),
+        (json!({ "Resource": "arn:aws:s3:::foreign/*" }), "foreign"),
+        (json!({ "Resource": "arn:aws:s3:::${BUCKET}/*" }), "variable"),
+        (json!({ "Resource": long }), "6144 bytes"),
+    ] {
+        let mut one =
+            json!({ "Effect": "Allow", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::box/*" });
+        one.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let error = of_key(&one).unwrap_err().to_string();
+        assert!(error.contains(expected), "{changes}: {error}");
     }
 }

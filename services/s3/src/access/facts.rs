@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::HeaderMap;
 use xsan_meta_core::proto::{Attributes, Tag};
 use xsan_protocol::proto::AccessKey;
-use xsan_s3_rights::{Acl, Action, Facts};
+use xsan_s3_rights::{Acl, Action, Facts, Policy};
 
 use crate::request::{Exchange, header, parameters};
 use crate::wire;
@@ -14,6 +14,8 @@ use crate::wire;
 pub struct Sender {
     /// `None`: the request is anonymous.
     pub key: Option<AccessKey>,
+    /// That of the key.
+    pub policy: Option<Arc<Policy>>,
     /// With those that a presigned URL has in its query.
     pub headers: Arc<HeaderMap>,
     pub query: Vec<(String, String)>,
@@ -63,6 +65,13 @@ impl Sender {
     /// The name of the sender as a writer and owner.
     pub fn name(&self) -> &str {
         self.key.as_ref().map_or("anonymous", |key| &key.name)
+    }
+
+    /// Whether the key has own rights in a bucket.
+    pub fn has_bucket(&self, bucket: &str) -> bool {
+        self.key.as_ref().is_some_and(|key| {
+            key.allows(bucket) && self.policy.as_ref().is_none_or(|policy| policy.reaches(&key.name, bucket))
+        })
     }
 
     pub fn parameter(&self, wanted: &str) -> Option<&str> {

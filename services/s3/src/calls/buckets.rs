@@ -10,8 +10,8 @@ use xsan_protocol::objects::bucket_name_problem;
 use xsan_protocol::proto::CreateBucketRequest;
 use xsan_s3_rights::{Acl, Action};
 
-use super::{Context, locks, rights};
-use crate::access::{self, Subject};
+use super::{Context, locks, rights, tags};
+use crate::access::Subject;
 use crate::error::{self, OrS3};
 use crate::request::header;
 use crate::{acl, cors, settings, wire};
@@ -29,8 +29,8 @@ pub async fn list_buckets(
     let catalog = context.access.gateway.catalog().await.or_s3()?;
     let (prefix, after) =
         (input.prefix.as_deref().unwrap_or_default(), input.continuation_token.unwrap_or_default());
-    let is_own = |name: &str| context.sender.key.as_ref().is_some_and(|key| key.allows(name));
-    let is_shown = |name: &str| name.starts_with(prefix) && name > after.as_str() && is_own(name);
+    let is_shown =
+        |name: &str| name.starts_with(prefix) && name > after.as_str() && context.sender.has_bucket(name);
     let mut shown =
         catalog.buckets.iter().filter(|bucket| is_shown(&bucket.name)).map(|bucket| dto::Bucket {
             name: Some(bucket.name.clone()),
@@ -51,9 +51,7 @@ pub async fn create_bucket(
     input: dto::CreateBucketInput,
 ) -> S3Result<dto::CreateBucketOutput> {
     let (name, creator) = (input.bucket, context.sender.name());
-    if !context.sender.key.as_ref().is_some_and(|key| key.allows(&name) && !key.read_only) {
-        return Err(access::denied(&context.sender, None, &name));
-    }
+    context.access.check_creation(&context.sender, &name, Action::CreateBucket)?;
     if let Some(problem) = bucket_name_problem(&name) {
         return Err(s3_error!(InvalidBucketName, "the name of a bucket {problem}"));
     }
@@ -69,6 +67,11 @@ pub async fn create_bucket(
     if !["", wire::DEFAULT_REGION].contains(&region) {
         changes.push((Action::CreateBucket, settings::change(location.as_ref())));
     }
+    let tags = tags::of_new_bucket(context)?;
+    changes.extend(tags.map(|tags| (Action::PutBucketTagging, settings::change(Some(&tags)))));
+    changes
+        .iter()
+        .try_for_each(|(action, _)| context.access.check_creation(&context.sender, &name, *action))?;
     let request =
         CreateBucketRequest { name: name.clone(), creator: creator.to_owned(), ..Default::default() };
     match context.access.gateway.create_bucket(request).await {

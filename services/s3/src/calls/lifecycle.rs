@@ -1,34 +1,86 @@
 //! The lifecycle rules of a bucket. The service gets the enabled ones in its own form, and applies them.
+//!
+//! In the stored document, the element `TransitionDefaultMinimumObjectSize` follows the root. Releases up to 0.4.0 neither
+//! read nor write it. So it also shows that `request::document` has checked the rules.
 
 use std::collections::BTreeSet;
 
-use s3s::dto::{self, BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule};
-use s3s::{S3Result, s3_error};
+use s3s::dto::{
+    self, BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule,
+    TransitionDefaultMinimumObjectSize as SizeMin,
+};
+use s3s::xml::{Deserialize, Deserializer};
+use s3s::{S3Error, S3Result, s3_error};
 use xsan_meta_core::expires_unix_ms;
 use xsan_meta_core::limits::DAY_MS;
-use xsan_meta_core::proto::{Configure, ExpiryRule, ExpiryRules, Value};
+use xsan_meta_core::proto::{BucketRecord, Configure, ExpiryRule, ExpiryRules, Value};
 
 use super::Context;
 use crate::error::OrS3;
 use crate::limits::{LIFECYCLE_RULES_MAX, OBJECT_TAGS_MAX};
-use crate::{attributes, settings, wire};
+use crate::settings::{self, Setting};
+use crate::{attributes, wire};
 
 const ID_BYTES_MAX: usize = 255;
+/// No rule has a transition, so its value has no effect. Terraform waits until it reads back what it has sent.
+const SIZE_MIN: &str = "TransitionDefaultMinimumObjectSize";
+
+/// The stored rules, and the element behind them.
+fn stored(record: &BucketRecord) -> S3Result<Option<(Vec<LifecycleRule>, Option<String>)>> {
+    let Some(text) = record.documents.get(BucketLifecycleConfiguration::NAME) else { return Ok(None) };
+    let mut reader = Deserializer::new(text);
+    let document = BucketLifecycleConfiguration::deserialize(&mut reader).map_err(S3Error::internal_error)?;
+    Ok(Some((document.rules, reader.named_element(SIZE_MIN, Deserializer::content).ok())))
+}
+
+/// Describes the first enabled rule that would be refused today, or that may have lost its filter.
+pub fn flaw(record: &BucketRecord) -> Option<String> {
+    let Ok(stored) = stored(record) else { return Some("its expiry rules cannot be read".to_owned()) };
+    let (rules, size_min) = stored?;
+    rules.iter().filter(|rule| rule.status.as_str() == ExpirationStatus::ENABLED).find_map(|rule| {
+        let converted = match convert(rule) {
+            Ok(converted) => converted,
+            Err(error) => return Some(error.message().unwrap_or_default().to_owned()),
+        };
+        let has_no_filter =
+            rule.prefix.is_none() && rule.filter.clone().unwrap_or_default() == Default::default();
+        let deletes = converted.days.or(converted.earlier_days).is_some() || converted.at_unix_ms.is_some();
+        (size_min.is_none() && has_no_filter && deletes).then(|| {
+            format!(
+                "expiry rule {:?} applies to all objects, and an earlier release has stored it, \
+                 which also read <Filter>tmp/</Filter> so",
+                converted.id
+            )
+        })
+    })
+}
 
 pub async fn get_bucket_lifecycle_configuration(
     context: &mut Context<'_>,
     _: dto::GetBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
-    let stored = settings::load::<BucketLifecycleConfiguration>(context.bucket()).await?;
-    let stored =
-        stored.ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration, "the bucket has no lifecycle rules"))?;
-    Ok(dto::GetBucketLifecycleConfigurationOutput { rules: Some(stored.rules), ..Default::default() })
+    let (rules, size_min) = stored(&settings::record(context.bucket()).await?)?
+        .ok_or_else(|| s3_error!(NoSuchLifecycleConfiguration, "the bucket has no lifecycle rules"))?;
+    let size_min = size_min.unwrap_or_else(|| SizeMin::ALL_STORAGE_CLASSES_128K.to_owned());
+    Ok(dto::GetBucketLifecycleConfigurationOutput {
+        rules: Some(rules),
+        transition_default_minimum_object_size: Some(size_min.into()),
+    })
 }
 
 pub async fn put_bucket_lifecycle_configuration(
     context: &mut Context<'_>,
     input: dto::PutBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
+    let known = [SizeMin::ALL_STORAGE_CLASSES_128K, SizeMin::VARIES_BY_STORAGE_CLASS];
+    let size_min = input.transition_default_minimum_object_size.unwrap_or(SizeMin::from_static(known[0]));
+    if !known.contains(&size_min.as_str()) {
+        let known = known.join(" or ");
+        return Err(s3_error!(
+            InvalidArgument,
+            "x-amz-transition-default-minimum-object-size must be {known}"
+        ));
+    }
     let mut document = input.lifecycle_configuration.unwrap_or_default();
     if !(1..=LIFECYCLE_RULES_MAX).contains(&document.rules.len()) {
         return Err(s3_error!(MalformedXML, "a bucket has 1 to {LIFECYCLE_RULES_MAX} lifecycle rules"));
@@ -37,13 +89,13 @@ pub async fn put_bucket_lifecycle_configuration(
     for rule in &mut document.rules {
         let id =
             rule.id.get_or_insert_with(|| format!("{:016x}", xsan_common::host::random::number())).clone();
-        if id.len() > ID_BYTES_MAX || !ids.insert(id.clone()) {
+        if id.len() > ID_BYTES_MAX || !ids.insert(id) {
             return Err(s3_error!(
                 InvalidArgument,
                 "each rule needs its own ID of at most {ID_BYTES_MAX} bytes"
             ));
         }
-        let converted = with_actions(ExpiryRule { id, ..filter(rule)? }, rule)?;
+        let converted = convert(rule)?;
         if let Some(expiration) = &mut rule.expiration {
             // s3s would store the time of another zone as if it were UTC.
             expiration.date = converted.at_unix_ms.map(|unix_ms| wire::time(unix_ms.min(wire::UNIX_MS_MAX)));
@@ -54,9 +106,15 @@ pub async fn put_bucket_lifecycle_configuration(
             _ => return Err(s3_error!(MalformedXML, "the status of a rule must be Enabled or Disabled")),
         }
     }
-    let change = Configure { rules: Some(ExpiryRules { rules }), ..settings::change(Some(&document)) };
+    let change = Configure { rules: Some(ExpiryRules { rules }), ..change(&document, &size_min) };
     context.bucket().call(change).await.or_s3()?;
-    Ok(Default::default())
+    Ok(dto::PutBucketLifecycleConfigurationOutput { transition_default_minimum_object_size: Some(size_min) })
+}
+
+fn change(document: &BucketLifecycleConfiguration, size_min: &SizeMin) -> Configure {
+    let (change, end) =
+        (settings::change(Some(document)), format!("<{SIZE_MIN}>{}</{SIZE_MIN}>", size_min.as_str()));
+    Configure { text: change.text.as_ref().map(|text| [text, end.as_bytes()].concat().into()), ..change }
 }
 
 pub async fn delete_bucket_lifecycle(
@@ -69,6 +127,17 @@ pub async fn delete_bucket_lifecycle(
     };
     context.bucket().call(change).await.or_s3()?;
     Ok(Default::default())
+}
+
+/// Returns a rule in the form of the service. An error names the rule.
+fn convert(rule: &LifecycleRule) -> S3Result<ExpiryRule> {
+    let id = rule.id.clone().unwrap_or_default();
+    let converted =
+        filter(rule).and_then(|filter| with_actions(ExpiryRule { id: id.clone(), ..filter }, rule));
+    converted.map_err(|mut error| {
+        error.set_message(format!("expiry rule {id:?}: {}", error.message().unwrap_or_default()));
+        error
+    })
 }
 
 /// Returns a rule that selects the same objects, and has no action.
@@ -136,7 +205,11 @@ fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<Exp
         }
     }
     if let Some(earlier) = &rule.noncurrent_version_expiration {
-        converted.earlier_days = Some(positive("NoncurrentDays", earlier.noncurrent_days)?);
+        converted.earlier_days = Some(match (earlier.noncurrent_days, earlier.newer_noncurrent_versions) {
+            // As in MinIO, the number of versions may be the only limit.
+            (None, Some(_)) => 0,
+            (days, _) => positive("NoncurrentDays", days)?,
+        });
         if earlier.newer_noncurrent_versions.is_some() {
             converted.earlier_kept = positive("NewerNoncurrentVersions", earlier.newer_noncurrent_versions)?;
         }
@@ -144,11 +217,7 @@ fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<Exp
     let sizes =
         converted.larger_than.map_or(0, |bytes| bytes + 1)..converted.smaller_than.unwrap_or(u64::MAX);
     if sizes.is_empty() {
-        return Err(s3_error!(
-            InvalidArgument,
-            "no object has a size within the bounds of rule {:?}",
-            converted.id
-        ));
+        return Err(s3_error!(InvalidArgument, "no object has a size within its bounds"));
     } else if converted.removes_lone_markers && !(converted.tags.is_empty() && sizes.contains(&0)) {
         return Err(s3_error!(
             InvalidRequest,
@@ -177,8 +246,6 @@ pub fn expiration(rules: &[ExpiryRule], value: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use s3s::xml::{Deserialize, Deserializer};
-
     use super::*;
 
     const TAG: &str = "<Tag><Key>k</Key><Value>v</Value></Tag>";
@@ -207,6 +274,53 @@ mod tests {
         assert_eq!((rule.days, rule.earlier_days, rule.earlier_kept), (Some(1), Some(2), 3));
         let markers = convert("", &xml("Expiration/ExpiredObjectDeleteMarker", "true")).unwrap();
         assert_eq!(markers, ExpiryRule { removes_lone_markers: true, ..ExpiryRule::default() });
+    }
+
+    #[test]
+    fn a_number_of_versions_needs_no_age() {
+        let kept = |count| convert("", &xml("NoncurrentVersionExpiration/NewerNoncurrentVersions", count));
+        assert_eq!(
+            kept("3").unwrap(),
+            ExpiryRule { earlier_days: Some(0), earlier_kept: 3, ..Default::default() }
+        );
+        assert!(kept("0").is_err() && convert("", "<NoncurrentVersionExpiration/>").is_err());
+    }
+
+    /// Release 0.4.0 parsed each of these rules, and stored what s3s had made of it.
+    #[test]
+    fn stored_rules_that_may_have_lost_their_filter_have_a_flaw() {
+        let (days, abort) =
+            (xml("Expiration/Days", "1"), xml("AbortIncompleteMultipartUpload/DaysAfterInitiation", "1"));
+        let flaw_of = |change: Configure| {
+            let documents = [(change.document, change.text.unwrap())].into_iter().collect();
+            let record = BucketRecord { documents, ..BucketRecord::default() };
+            assert!(settings::of::<BucketLifecycleConfiguration>(&record).is_ok(), "0.4.0 cannot read it");
+            flaw(&record)
+        };
+        for (status, selection, action, expected) in [
+            ("Enabled", "<Filter>tmp/</Filter>", &days, Some("\"a\" applies to all objects")),
+            ("Enabled", "tmp/", &days, Some("\"a\" applies to all objects")),
+            ("Enabled", "<Filter><And>tmp/</And></Filter>", &days, Some("\"a\": And has no condition")),
+            ("Disabled", "<Filter>tmp/</Filter>", &days, None),
+            ("Enabled", "<Filter>tmp/</Filter>", &abort, None),
+            ("Enabled", "<Filter><Prefix/></Filter>", &days, None),
+            ("Enabled", "<Prefix>tmp/</Prefix>", &days, None),
+        ] {
+            let text = xml(
+                "LifecycleConfiguration/Rule",
+                &(xml("ID", "a") + &xml("Status", status) + selection + action),
+            );
+            let document =
+                BucketLifecycleConfiguration::deserialize(&mut Deserializer::new(text.as_bytes())).unwrap();
+            let found = flaw_of(settings::change(Some(&document)));
+            assert_eq!(
+                found.as_ref().map(|text| text.contains(expected.unwrap_or("?"))),
+                expected.map(|_| true),
+                "{text}"
+            );
+            let again = flaw_of(change(&document, &SizeMin::from_static(SizeMin::VARIES_BY_STORAGE_CLASS)));
+            assert_eq!(again.is_some(), selection.contains("And"), "{text}");
+        }
     }
 
     #[test]

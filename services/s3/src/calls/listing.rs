@@ -1,5 +1,7 @@
 //! The listings of objects, versions and unfinished uploads. Each page is one call to the service.
 
+pub mod extras;
+
 use base64_simd::URL_SAFE_NO_PAD as TOKEN;
 use s3s::dto::{self, CommonPrefix, EncodingType};
 use s3s::{S3Result, s3_error};
@@ -7,6 +9,7 @@ use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::list::Kind;
 use xsan_meta_core::proto::page::Item;
 use xsan_meta_core::proto::{List, Page, Value};
+use xsan_protocol::feature::FeatureLevel;
 
 use super::{Context, uploads};
 use crate::error::OrS3;
@@ -55,6 +58,10 @@ impl Query {
     ) -> S3Result<Page> {
         let (prefix, delimiter, after_key) =
             (self.prefix.clone(), self.delimiter.clone(), after_key.to_owned());
+        // Below that level, the parameter is unknown to the cluster, and ignored like any other.
+        let with_attributes = kind != Kind::Uploads
+            && context.sender.parameter("metadata") == Some("true")
+            && context.access.gateway.link().has_level(FeatureLevel::BUCKET_RULES).await.or_s3()?;
         let list = List {
             kind: kind.into(),
             prefix,
@@ -62,9 +69,17 @@ impl Query {
             after_key,
             after_id,
             limit: self.limit,
-            with_attributes: false,
+            with_attributes,
         };
-        context.bucket().call(list).await.or_s3()
+        let page = context.bucket().call(list).await.or_s3()?;
+        if with_attributes {
+            context
+                .sender
+                .exchange
+                .listed_extras
+                .get_or_init(|| extras::of_page(context.gate(), kind, &page));
+        }
+        Ok(page)
     }
 
     /// A key or a part of one, in the encoding that the client has asked for.

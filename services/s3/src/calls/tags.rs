@@ -1,6 +1,7 @@
 //! Calls about the tags of buckets and objects.
 
 use s3s::dto::{self, Tagging};
+use s3s::xml::Deserializer;
 use s3s::{S3Result, s3_error};
 use xsan_meta_core::proto::{SetTags, Tag};
 
@@ -23,9 +24,27 @@ pub async fn put_bucket_tagging(
     context: &mut Context<'_>,
     input: dto::PutBucketTaggingInput,
 ) -> S3Result<dto::PutBucketTaggingOutput> {
-    let tagging = Tagging { tag_set: show_tags(parse_tags(input.tagging.tag_set, BUCKET_TAGS_MAX)?) };
-    settings::store(context.bucket(), Some(&tagging).filter(|all| !all.tag_set.is_empty())).await?;
+    settings::store(context.bucket(), of_bucket(input.tagging.tag_set)?.as_ref()).await?;
     Ok(Default::default())
+}
+
+fn of_bucket(tags: Vec<dto::Tag>) -> S3Result<Option<Tagging>> {
+    let tag_set = show_tags(parse_tags(tags, BUCKET_TAGS_MAX)?);
+    Ok((!tag_set.is_empty()).then_some(Tagging { tag_set }))
+}
+
+/// The tags in the XML of a `CreateBucket`. s3s skips them.
+pub fn of_new_bucket(context: &Context<'_>) -> S3Result<Option<Tagging>> {
+    let Some(text) = context.sender.exchange.document_text.get() else { return Ok(None) };
+    let mut tags = Vec::new();
+    let read = Deserializer::new(text).element(|root, _| {
+        root.for_each_element(|child, name| match name {
+            b"Tags" => child.list_content("Tag").map(|list| tags.extend(list)),
+            _ => child.text(|_| Ok(())),
+        })
+    });
+    read.map_err(|error| s3_error!(MalformedXML, "the tags of the bucket cannot be read: {error}"))?;
+    of_bucket(tags)
 }
 
 pub async fn delete_bucket_tagging(

@@ -103,8 +103,15 @@ impl S3Access for Keys {
             return Err(s3_error!(AccessDenied, "{call} needs a signature of version 4"));
         }
         let headers = Arc::new(row.check(call, method, headers, &query)?);
-        let sender =
-            Arc::new(Sender { key, headers, query, step: Step::of(call), exchange: Arc::clone(&exchange) });
+        let policy = key.as_ref().map(|key| self.0.policy_of(key)).transpose()?.flatten();
+        let sender = Arc::new(Sender {
+            key,
+            policy,
+            headers,
+            query,
+            step: Step::of(call),
+            exchange: Arc::clone(&exchange),
+        });
         let (gate, subject) = match call {
             "ListBuckets" | "CreateBucket" => (None, None),
             _ => self

@@ -96,7 +96,7 @@ impl Guarded {
                 None if text.is_empty() => return Ok(None),
                 None => {
                     self.exchange.document.get().map(|expected| expected.check(&text)).transpose()?;
-                    return Ok(Some(text.into()));
+                    return Ok(Some(self.exchange.document_text.get_or_init(|| text.into()).clone()));
                 }
             }
         }

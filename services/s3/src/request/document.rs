@@ -26,7 +26,7 @@ fn grammar(call: &str) -> Grammar {
             ),
         ],
         "DeleteObjects" => &[("", "Object Quiet"), ("Object", "Key VersionId ETag Size LastModifiedTime")],
-        "CreateBucket" => &[("", "LocationConstraint")],
+        "CreateBucket" => &[("", "LocationConstraint Tags"), ("Tags", "Tag"), ("Tag", "Key Value")],
         "PutBucketVersioning" => &[("", "Status MfaDelete")],
         "PutBucketTagging" | "PutObjectTagging" => &[("", "TagSet"), ("TagSet", "Tag"), ("Tag", "Key Value")],
         "PutBucketCors" => &[

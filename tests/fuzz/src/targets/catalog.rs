@@ -71,8 +71,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
             secret_key: "secret".into(),
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
-            user: String::new(),
-            read_only: false,
+            ..Default::default()
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {

@@ -64,6 +64,7 @@ fn check(bytes: &[u8]) -> anyhow::Result<Verdict> {
         access_key: "KEY",
         user: "web",
         has_bucket: false,
+        policy: None,
         is_read_only: false,
         is_foreign: true,
     };

@@ -5,10 +5,12 @@ import datetime
 import hashlib
 import hmac
 import io
+import json
 import os
 import random
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from xml.etree import ElementTree
 
 from botocore.exceptions import ClientError
 
@@ -271,6 +273,46 @@ class ThreeNodes(OwnBuckets):
         path = f"/{self.bucket}?lifecycle"
         answer = send("PUT", path, b"<LifecycleConfiguration>" + rule + b"</LifecycleConfiguration>")
         self.assertEqual((answer.outcome, send("GET", path).status), ((400, "MalformedXML"), 404))
+
+    def test_requests_of_terraform(self):
+        def create(bucket, key):
+            tags = f"<LocationConstraint>a</LocationConstraint><Tags><Tag><Key>{key}</Key><Value>b &amp; c</Value></Tag></Tags>"
+            return send("PUT", f"/{bucket}", f"<CreateBucketConfiguration>{tags}</CreateBucketConfiguration>".encode()).outcome
+
+        self.assertEqual([create("tagged", ""), send("GET", "/tagged").status], [(400, "InvalidTag"), 404])
+        self.assertEqual(create("tagged", "a"), (200, ""))
+        self.assertEqual(NODES[1].get_bucket_tagging(Bucket="tagged")["TagSet"], [{"Key": "a", "Value": "b & c"}])
+        rule = b"<Rule><Status>Enabled</Status><Filter/><Expiration><Days>1</Days></Expiration></Rule>"
+        name, rules = "x-amz-transition-default-minimum-object-size", b"<LifecycleConfiguration>%s</LifecycleConfiguration>" % rule
+        for sent, kept in [({name: "varies_by_storage_class"}, "varies_by_storage_class"), ({}, "all_storage_classes_128K")]:
+            answers = [send("PUT", "/tagged?lifecycle", rules, sent), send("GET", "/tagged?lifecycle")]
+            self.assertEqual([answer.headers[name] for answer in answers], [kept, kept])
+        self.assertEqual(send("PUT", "/tagged?lifecycle", rules, {name: "<"}).outcome, (400, "InvalidArgument"))
+
+    def test_listing_with_metadata_shows_only_what_may_be_read(self):
+        def shown(query, ask=send):
+            root = ElementTree.fromstring(ask("GET", f"/{self.bucket}?{query}").body)
+            items = root.findall("{*}Contents") + root.findall("{*}Version")
+            return [(item.findtext("{*}UserMetadata/{*}X-Amz-Meta-My-Color"), item.findtext("{*}UserTags")) for item in items]
+
+        s3.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration={"Status": "Enabled"})
+        s3.delete_object(Bucket=self.bucket, Key="0")
+        for key in ["</Contents></Version>", "public"]:
+            s3.put_object(Bucket=self.bucket, Key=key, Metadata={"my-color": key, "odd!": "1"}, Tagging="a=1+%26&b=")
+        tags = "a=1%20%26&b="
+        for query in ["list-type=2", "versions=", "prefix="]:
+            self.assertEqual(shown(f"metadata=true&{query}"), [("</Contents></Version>", tags), ("public", tags)])
+            self.assertEqual(shown(query), [(None, None)] * 2)
+        grant = {"Effect": "Allow", "Principal": "*", "Action": ["s3:ListBucket", "s3:GetObject"],
+                 "Resource": [f"arn:aws:s3:::{self.bucket}", f"arn:aws:s3:::{self.bucket}/public"]}
+        s3.put_bucket_policy(Bucket=self.bucket, Policy=json.dumps({"Statement": grant}))
+        self.assertEqual(shown("list-type=2&metadata=true", follow), [(None, None), ("public", None)])
+
+    def test_an_odd_region_is_answered_with_a_usual_one(self):
+        for region in ["US", "my_room"]:
+            headers = signed("GET", f"/{self.bucket}", {})
+            answer = follow("GET", f"/{self.bucket}", headers=headers | {"Authorization": headers["Authorization"].replace("us-east-1", region)})
+            self.assertEqual((answer.outcome, answer.headers["x-amz-bucket-region"]), ((400, "AuthorizationHeaderMalformed"), "us-east-1"))
 
     def test_lifecycle_date_in_another_zone(self):
         rule = b"<Rule><Status>Enabled</Status><Filter/><Expiration><Date>2999-12-31T23:00:00-01:00</Date></Expiration></Rule>"

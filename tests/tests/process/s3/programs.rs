@@ -94,6 +94,19 @@ fn mc(servers: &Servers, directory: &Path, program: &Path) {
         "ilm rule ls x/minio",
     ];
     assert!(run_lines(command, &lines).contains("77"));
+    for options in [
+        "--noncurrent-expire-newer 3",
+        "--noncurrent-expire-newer 2 --noncurrent-expire-days 5 --expire-delete-marker",
+        "--prefix a/ --tags a=1&b --size-gt 1MiB --size-lt 1GiB --expire-days 3",
+    ] {
+        run_lines(command, &[&format!("ilm rule add {options} x/minio")]);
+    }
+    assert!(run_lines(command, &["ilm rule export x/minio"]).contains(r#"{"NewerNoncurrentVersions":3}"#));
+    run_lines(command, &["cp --attr color=red --tags class=cold tree/empty x/minio/marked"]);
+    for filter in ["--tags class=^cold$", "--metadata color=red", "--versions --tags class=cold"] {
+        let found = run_lines(command, &[&format!("find x/minio {filter}")]);
+        assert!(found.starts_with("x/minio/marked") && found.lines().count() == 1, "{filter}: {found}");
+    }
     assert!(is_public(servers, "minio/large") && !is_public(servers, "minio/empty"));
     let lines = [
         "retention set governance 1d x/minio/empty",

@@ -1,6 +1,7 @@
 """Who may make which call, in a secure cluster. TENANT_KEY is that of the user `web`, whose prefix is `web-`."""
 
 import datetime
+import io
 import json
 import os
 import pathlib
@@ -156,6 +157,69 @@ class Rights(Cases):
             set_policy("slips", "Deny", **grant)
             set_policy("web-slips", **grant)
         self.refused("MalformedPolicy", lambda: set_policy("slips", "Deny", Action="s3:DeleteObject", Resource="arn:aws:s3:::slips"))
+
+    def test_a_stored_grant_without_effect_is_a_finding(self):
+        def findings():
+            return [one for one in json.loads(try_cli("health").stdout) if one["code"] == "BUCKET_RULE_FLAWED"]
+
+        s3.create_bucket(Bucket="void")
+        set_policy("void", Action="s3:GetObject", Principal={"AWS": "web-later"})
+        cli("key", "create", "web-later", env=os.environ | {"XSAN_CREDENTIALS": os.environ["TENANT_CREDENTIALS"]})
+        self.until(findings, "health is silent")
+        [finding] = findings()
+        self.assertEqual(finding["object"], "bucket void")
+        self.assertIn('"web-later" belongs to a tenant', finding["message"])
+        s3.delete_bucket_policy(Bucket="void")
+        self.until(lambda: not findings(), "the finding stays")
+
+    def test_keys_with_the_policies_of_manuals(self):
+        """The statements have the form of those in the manuals of Loki and Velero."""
+
+        def create(name, *statements, options=()):
+            text = json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **one} for one in statements]}, indent=4)
+            return try_cli("key", "create", name, "--access-policy", "/dev/stdin", *options, input=text)
+
+        def sender(name, *statements):
+            key = json.loads(create(name, *statements).stdout)
+            return client(ENDPOINTS[-1], (key["access_key"], key["secret_key"]))
+
+        objects = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]
+        of_loki = {"Sid": "LokiStorage", "Principal": {"AWS": ["arn:aws:iam::123456789012"]},
+                   "Action": ["s3:ListBucket", *objects], "Resource": ["arn:aws:s3:::loki", "arn:aws:s3:::loki/*"]}
+        senders = {
+            "loki": sender("loki", of_loki),
+            "velero": sender(
+                "velero",
+                {"Action": ["ec2:DescribeVolumes", "ec2:CreateSnapshot"], "Resource": "*"},
+                {"Action": [*objects, "s3:PutObjectTagging", "s3:AbortMultipartUpload", "s3:ListMultipartUploadParts"],
+                 "Resource": ["arn:aws:s3:::velero/*"]},
+                {"Action": ["s3:ListBucket"], "Resource": ["arn:aws:s3:::velero"]}),
+        }
+        for name in senders:
+            s3.create_bucket(Bucket=name)
+        for (name, own), other in zip(senders.items(), reversed(senders)):
+            own.upload_fileobj(io.BytesIO(bytes(9 << 20)), name, "a")
+            own.copy_object(Bucket=name, Key="b", CopySource=f"{name}/a")
+            self.assertEqual(own.head_object(Bucket=name, Key="b")["ContentLength"], 9 << 20)
+            self.assertTrue(may(own.delete_objects, Bucket=name, Delete={"Objects": [{"Key": "b"}]}))
+            self.refused("NoSuchKey", own.get_object, Bucket=name, Key="b")
+            self.assertEqual(own.list_objects_v2(Bucket=name)["KeyCount"], 1)
+            self.assertEqual([bucket["Name"] for bucket in own.list_buckets()["Buckets"]], [name])
+            for call, (action, arguments) in CALLS.items():
+                if "UploadId" not in arguments:
+                    self.assertFalse(may(getattr(own, xform_name(call)), Bucket=other, **arguments), call)
+                    if "Object" not in action and action != "ListBucket":
+                        self.assertFalse(may(getattr(own, xform_name(call)), Bucket=name, **arguments), call)
+            self.assertEqual([may(own.create_bucket, Bucket=name), may(own.head_bucket, Bucket="missing")], [False, False])
+            self.refused("AccessDenied", own.copy_object, Bucket=name, Key="c", CopySource=f"{other}/a")
+        maker = sender("maker", {"Action": "s3:CreateBucket", "Resource": "arn:aws:s3:::made-*"})
+        self.refused("AccessDenied", maker.create_bucket, Bucket="made-a", ObjectLockEnabledForBucket=True)
+        self.refused("404", s3.head_bucket, Bucket="made-a")
+        maker.create_bucket(Bucket="made-a")
+        [listed] = [key for key in cli("key", "list") if key["name"] == "loki"]
+        self.assertEqual(json.loads(listed["access_policy"])["Statement"], [{"Effect": "Allow", **of_loki}])
+        self.assertIn('key narrow', create("narrow", of_loki, options=["--buckets", "other-*"]).stderr.replace('\\"', ""))
+        self.assertIn("is empty", try_cli("key", "create", "empty", "--access-policy", "/dev/null").stderr)
 
     def test_acls_conditions_and_switches(self):
         at, own, everyone = {"Bucket": "site", **KEY}, {"writer", "reader"}, {"writer", "reader", "other", "anonymous"}

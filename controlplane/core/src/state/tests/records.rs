@@ -225,8 +225,7 @@ fn commands_and_replies_survive_their_encoding() {
             secret_key: "secret".into(),
             buckets: vec!["photos*".into()],
             created_unix_ms: 5,
-            user: String::new(),
-            read_only: false,
+            ..Default::default()
         }),
         Command::RemoveKey(RemoveKey { access_key: "XSANKEY".into() }),
         Command::SetMetaProcess(proto::MetaProcess {

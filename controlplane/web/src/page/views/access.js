@@ -212,6 +212,14 @@ const createKey = () =>
     ],
   }));
 
+/** @param {AccessKey} key */
+const keyRights = ({ buckets, read_only, access_policy }) => [
+  list(buckets),
+  ' ',
+  read_only && badge('read-only', 'info'),
+  !!access_policy && badge('access policy', 'info'),
+];
+
 /** @param {AccessKey[]} keys */
 const keySection = (keys) =>
   section(
@@ -222,7 +230,7 @@ const keySection = (keys) =>
       [
         ['Name', (row) => row.name, 'long'],
         ['Access key', (row) => h('code', {}, row.access_key), 'long'],
-        ['Buckets', (row) => [list(row.buckets), ' ', row.read_only && badge('read-only', 'info')], 'long'],
+        ['Buckets', keyRights, 'long'],
         ['Ends with user', (row) => row.user],
         [
           'Actions',

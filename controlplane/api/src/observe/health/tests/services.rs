@@ -121,6 +121,16 @@ fn a_webhook_that_fails_is_reported() {
     assert_eq!(Vec::from_iter(found(&state, answers).into_iter().map(|(code, _)| code)), [code]);
 }
 
+/// The process test `s3::each_call_obeys_keys_tenants_and_policies` provokes it.
+#[test]
+fn a_flawed_rule_of_a_bucket_is_reported() {
+    let (state, mut answers) = (state(3, 3), answers(3, &[]));
+    let (code, object) = ("BUCKET_RULE_FLAWED", "bucket photos");
+    let finding = proto::HostFinding { code: code.into(), object: object.into(), ..Default::default() };
+    answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
+    assert_eq!(found(&state, answers), pairs(&[(code, object)]));
+}
+
 #[test]
 fn a_store_that_has_lost_data_is_reported() {
     let mut state = state(3, 3);

@@ -1,0 +1,29 @@
+//! Finds the stored rules of a bucket that S3 would refuse today, for `health`. They stay in force as they are.
+
+use xsan_meta_gateway::{Gateway, Result};
+use xsan_s3_rights::Policy;
+use xsan_trust::Trust;
+
+use crate::access::Access;
+use crate::calls::expiry_flaw;
+use crate::settings;
+
+/// Reads the rules of buckets.
+pub struct Inspector(Access);
+
+impl Inspector {
+    pub fn new(gateway: Gateway, trust: Trust) -> Self {
+        Self(Access::new(gateway, trust))
+    }
+
+    /// Describes the first flaw of a bucket's expiry rules, and that of its policy.
+    pub async fn flaw(&self, bucket: &str) -> Result<Option<String>> {
+        let record = self.0.gateway.bucket(bucket).await?.settings().await?;
+        let of_policy = record.documents.get(settings::POLICY).and_then(|text| {
+            let policy = Policy::parse_stored(bucket, text);
+            let checked = policy.and_then(|policy| policy.check_effect(|one| self.0.is_foreign(one, bucket)));
+            checked.err().map(|error| format!("in its access policy, {error}"))
+        });
+        Ok(expiry_flaw(&record).into_iter().chain(of_policy).reduce(|a, b| format!("{a}; {b}")))
+    }
+}
