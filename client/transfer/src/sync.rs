@@ -1,9 +1,11 @@
 //! Copies the objects of a bucket on another S3 server into a bucket of the cluster, with their headers, tags and ETags.
 //!
-//! A run keeps no state: it skips each object whose copy has the size and ETag of the original, and is newer. It deletes nothing.
+//! A run keeps no state: it skips each object whose copy has the size and ETag of the original, and is newer.
+//! It deletes nothing, but names the copies whose originals were deleted.
 //!
 //! Invariant: a copy is stored only if it has the size of its original, and the MD5 that the ETag shows.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,7 +37,7 @@ const CLIENT_ID: &str = "bucket sync";
 /// Objects in flight.
 const COPIES_MAX: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
-/// Failed objects that a run names.
+/// Failed objects that a run names, and stale copies.
 const WARNINGS_MAX: u64 = 100;
 
 #[derive(Clone)]
@@ -57,6 +59,8 @@ pub struct Synced {
     pub equal_count: u64,
     /// Objects that another client has written here after their originals.
     pub newer_count: u64,
+    /// Copies of earlier runs whose originals the source no longer has. They stay.
+    pub stale_count: u64,
     /// Copies whose originals have a retention or a legal hold. They have neither.
     pub unlocked_count: u64,
     /// Copies whose originals are encrypted by their server. The policy of the bucket decides whether they are.
@@ -97,13 +101,16 @@ pub async fn sync(
     let work = async {
         let (mut listing, meter, mut synced, mut failed_count) =
             (Listing::new(&source, ""), monitor.meter(Stage::Sync), Synced::default(), 0);
+        let mut stale = Stale::default();
         loop {
             let from = Arc::clone(&source);
             let page;
             (page, listing) = spawn_blocking(move || (listing.next_page(&from), listing))
                 .await
                 .expect("a list does not panic");
-            let Some(page) = page.map_err(unreadable)? else { break };
+            let page = page.map_err(unreadable)?;
+            stale.find(&target, monitor, page.as_deref()).await?;
+            let Some(page) = page else { break };
             // The marker of the prefix itself has no name.
             let objects = stream::iter(page.into_iter().filter(|object| !object.name.is_empty()));
             let copy = async |object: Object| {
@@ -130,18 +137,8 @@ pub async fn sync(
                 meter.at(synced.copied_bytes, None);
             }
         }
-        if synced.unlocked_count > 0 {
-            monitor.warn(format_args!(
-                "{} originals are locked; their copies have only the default retention of their bucket",
-                synced.unlocked_count
-            ));
-        }
-        if synced.decrypted_count > 0 {
-            monitor.note(format_args!(
-                "{} originals are encrypted; their copies are only if their bucket has an encrypted policy",
-                synced.decrypted_count
-            ));
-        }
+        synced.stale_count = stale.count;
+        report_differences(monitor, &synced);
         match failed_count {
             0 => Ok(synced),
             _ => Err(unreadable(io::Error::other(format!(
@@ -151,6 +148,70 @@ pub async fn sync(
         }
     };
     monitor.cancellations()?.unless_cancelled(work).await
+}
+
+fn report_differences(monitor: &Monitor, synced: &Synced) {
+    if synced.stale_count > 0 {
+        monitor.warn(format_args!(
+            "{} copies have no original at this source, and stay; remove them with xsan-cli object delete",
+            synced.stale_count
+        ));
+    }
+    if synced.unlocked_count > 0 {
+        monitor.warn(format_args!(
+            "{} originals are locked; their copies have only the default retention of their bucket",
+            synced.unlocked_count
+        ));
+    }
+    if synced.decrypted_count > 0 {
+        monitor.note(format_args!(
+            "{} originals are encrypted; their copies are only if their bucket has an encrypted policy",
+            synced.decrypted_count
+        ));
+    }
+}
+
+/// Finds the copies without an original. Both buckets list their keys in byte order.
+#[derive(Default)]
+struct Stale {
+    /// The keys up to this one are compared.
+    after: String,
+    count: u64,
+}
+
+impl Stale {
+    /// Compares the keys up to the end of the source's next page. `None`: the source has no further page.
+    async fn find(
+        &mut self,
+        target: &Bucket,
+        monitor: &Monitor,
+        page: Option<&[Object]>,
+    ) -> Result<(), ObjectError> {
+        let originals = BTreeSet::from_iter(page.into_iter().flatten().map(|object| object.name.as_str()));
+        let is_covered = |key: &str| page.is_none() || originals.last().is_some_and(|last| key <= *last);
+        'pages: loop {
+            let listed = target.list("", &self.after, 1000).await?;
+            for here in listed.objects {
+                if !is_covered(&here.key) {
+                    break 'pages;
+                }
+                let is_copy = here.siblings.first().is_some_and(|value| value.client_id == CLIENT_ID);
+                if is_copy && !originals.contains(here.key.as_str()) {
+                    self.count += 1;
+                    (self.count <= WARNINGS_MAX).then(|| {
+                        monitor.warn(format_args!("object {:?} is no longer at the source", here.key))
+                    });
+                }
+                self.after = here.key;
+            }
+            if listed.next.is_empty() {
+                break;
+            }
+        }
+        // The run is about to copy this page. The next one must not find these copies.
+        originals.last().into_iter().for_each(|last| (*last).clone_into(&mut self.after));
+        Ok(())
+    }
 }
 
 /// The ETag of a copy. One of another form becomes a digest that no client takes for the MD5 of the data.

@@ -82,7 +82,8 @@ pub enum BucketCommand {
     #[command(
         after_help = "Example:\n  xsan-cli bucket sync s3://old-bucket photos --endpoint https://minio.example.org:9000\n\n\
         AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY name a key of that server. The command copies the current versions,\n\
-        with their headers and tags. It deletes nothing, and keeps objects that are newer here."
+        with their headers and tags. It keeps objects that are newer here. It deletes nothing, but names the\n\
+        copies whose originals were deleted."
     )]
     Sync {
         /// s3://BUCKET, or s3://BUCKET/PREFIX. The keys of the copies do not have the prefix
@@ -254,11 +255,14 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
 
 fn synced_text(synced: Synced, is_dry_run: bool) -> String {
     let verb = if is_dry_run { "would be copied" } else { "copied" };
-    let newer = Some(synced.newer_count)
-        .filter(|count| *count > 0)
-        .map(|count| format!(", {count} kept because they are newer here"));
+    let kept = [
+        (synced.newer_count, "because they are newer here"),
+        (synced.stale_count, "although the source no longer has them"),
+    ];
+    let kept =
+        kept.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!(", {count} kept {why}"));
     let (objects, size) = (count(synced.copied_count, "object"), Amount(synced.copied_bytes));
-    format!("{objects} with {size} {verb}; {} equal{}", synced.equal_count, newer.unwrap_or_default())
+    format!("{objects} with {size} {verb}; {} equal{}", synced.equal_count, String::from_iter(kept))
 }
 
 fn list(buckets: Vec<BucketView>) -> String {

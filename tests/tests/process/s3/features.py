@@ -10,6 +10,7 @@ import io
 import json
 import os
 import random
+import re
 import threading
 
 from common import ENDPOINTS, MIB, NODES, OwnBuckets, cli, client, follow, s3, send, try_cli
@@ -205,6 +206,24 @@ class Features(OwnBuckets):
         self.until(lambda: s3.put_object(**again, ContentType="c/d") and s3.head_object(**again)["LastModified"] > first, "time stands still")
         self.assertEqual((sync(), s3.head_object(Bucket="moved", Key="dir/")["ContentType"]), ([1, 2, 1], "c/d"))
         self.assertEqual([self.read(Bucket="moved", Key=key) for key in ["a", "large"]], [b"changed there", b"changed here"])
+
+    def test_sync_names_the_copies_of_deleted_objects(self):
+        def answer(request):
+            index = int(request.path.partition("continuation-token=")[2][:1] or 0)
+            entries = "".join(f"<Contents><Key>{key}</Key><ETag>1-1</ETag><Size>1</Size></Contents>" for key in pages[index])
+            token = f"<NextContinuationToken>{index + 1}</NextContinuationToken>" if index + 1 < len(pages) else ""
+            request.send_response(200)
+            request.end_headers()
+            request.wfile.write(page(entries + token) if "list-type" in request.path else b"1")
+
+        line, pages = ["bucket", "sync", "s3://old", self.bucket, "--endpoint", serve(self, answer)], ["abc", "defg"]
+        s3.put_object(Bucket=self.bucket, Key="c-own")
+        self.assertEqual(cli(*line)["stale_count"], 0)
+        pages = ["b", "", "df"]
+        done = try_cli(*line)
+        self.assertEqual((done.returncode, json.loads(done.stdout)["stale_count"]), (0, 4))
+        self.assertEqual(re.findall(r'(\w)\\?" is no longer at the source', done.stderr), list("aceg"))
+        self.assertEqual(s3.list_objects_v2(Bucket=self.bucket)["KeyCount"], 8)
 
     def test_sync_stores_no_wrong_answer(self):
         def answer(request):
