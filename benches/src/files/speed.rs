@@ -26,7 +26,7 @@ pub const CLIENTS: u64 = 16;
 const CLIENT_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const LISTED: u64 = 3000;
 const STREAM_MIB: u64 = 512;
-/// The kernel keeps names and attributes for a second.
+/// A mount keeps names and attributes for a second.
 const CACHE_AGE: Duration = Duration::from_millis(1100);
 
 #[derive(Clone, Copy, ValueEnum)]

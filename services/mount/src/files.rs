@@ -47,7 +47,7 @@ use xsan_common::logging::{self, LoggingError, output};
 use xsan_common::net::sockets::META_SOCKET;
 use xsan_common::process::exit;
 use xsan_meta_core::files::ROOT;
-use xsan_meta_core::proto::{FindName, GetInode, Refusal};
+use xsan_meta_core::proto::{GetInode, Refusal};
 use xsan_meta_gateway::{CacheSettings, FileSystem, Gateway, Link, NbdSocket, Place};
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::objects::GATEWAY_OWNER;
@@ -271,7 +271,7 @@ async fn connect(
 async fn find_root(files: &FileSystem, args: &Args) -> Result<u64, Refusal> {
     let mut directory = ROOT;
     for name in args.path() {
-        let found = files.inode(FindName { directory, name: name.to_owned().into() }).await;
+        let found = files.look_up(directory, &name.to_owned().into()).await.map(|found| found.inode);
         let found = found.map_err(|refusal| Refusal::because(refusal.reason(), args.source(), refusal))?;
         if !found.is_directory() {
             return Err(Refusal::because(

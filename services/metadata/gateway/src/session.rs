@@ -64,7 +64,7 @@ struct State {
     unanswered: BTreeSet<u64>,
     /// The newest position that a reply has named.
     position: u64,
-    /// That position at the last beat. A mount confirms no later one, so an open still finds the file of its lookup.
+    /// That position after the last regular beat. A mount confirms no later one, so an open still finds the file of its lookup.
     aged: u64,
     /// The newest position that a beat has confirmed.
     confirmed: u64,
@@ -164,6 +164,10 @@ impl ServiceClient {
             }
             if lock(&session.state).last_used.elapsed() >= IDLE_MAX {
                 self.close_unused().await;
+            }
+            {
+                let state = &mut *lock(&session.state);
+                state.aged = state.position;
             }
             sleep(BEAT_INTERVAL).await;
         }
@@ -295,8 +299,7 @@ impl Session {
         let mut beat = Beat::default();
         {
             let state = &mut *lock(&self.state);
-            let aged = std::mem::replace(&mut state.aged, state.position);
-            beat.position = if self.router.place.is_mount() { aged } else { state.position };
+            beat.position = if self.router.place.is_mount() { state.aged } else { state.position };
             for pinned in state.pins.values() {
                 match *pinned {
                     Pinned::Since(position) => beat.position = beat.position.min(position),

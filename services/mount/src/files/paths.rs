@@ -55,7 +55,15 @@ impl Mounted {
             self.inodes.on_shown(&inode, 1);
             return Ok((inode, valid));
         }
-        match self.files.look_up(entry.0, &entry.1).await.map_err(about_names) {
+        let (leaving, found) = (self.places.leaving(entry), self.files.look_up(entry.0, &entry.1).await);
+        // The kernel checks a name without the lock of its directory. After another answer, it would drop the directory that
+        // it is moving: mounts below it would end, and `getcwd` in it would fail.
+        if let Some(inode) = leaving.or_else(|| self.places.leaving(entry)) {
+            let inode = self.files.inode(GetInode { inode }).await.map_err(about_names)?;
+            self.inodes.on_shown(&inode, 1);
+            return Ok((inode, valid));
+        }
+        match found.map_err(about_names) {
             Ok(Found { inode, age, sighting }) => {
                 let inode = self.present(inode).await?;
                 self.inodes.await_moved(&inode).await;
@@ -157,6 +165,7 @@ impl Mounted {
             ((rename.directory, rename.name.clone()), (rename.new_directory, rename.new_name.clone()));
         [from.0, to.0].into_iter().try_for_each(snapshots::refuse_change)?;
         let is_exchange = rename.mode() == rename::Mode::Exchange;
+        let _leaving = (self.places.begin_rename(&from), is_exchange.then(|| self.places.begin_rename(&to)));
         let renamed = match whiteout {
             Some((uid, gid)) => {
                 // That is the error for a flag that a file system does not know.

@@ -1,6 +1,7 @@
 //! The places at which the kernel has its directories. It keeps one name for each, and moves it when a lookup finds another.
 //!
-//! They give the path of a `.snap`, and show that another host has moved a directory. No lookup is answered from here.
+//! They give the path of a `.snap`, and show that another host has moved a directory.
+//! A lookup is answered from here only while this host renames its directory.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,6 +15,17 @@ pub type Entry = (u64, Bytes);
 struct State {
     by_inode: HashMap<u64, Entry>,
     by_entry: HashMap<Entry, u64>,
+    /// The names that unanswered renames take away.
+    leaving: HashSet<Entry>,
+}
+
+/// A rename, until it is dropped.
+pub struct Leaving<'a>(&'a Places, Entry);
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        self.0.state().leaving.remove(&self.1);
+    }
 }
 
 #[derive(Default)]
@@ -50,6 +62,18 @@ impl Places {
     /// The kernel gets something else than a directory under a name.
     pub fn on_replaced(&self, entry: &Entry) {
         self.state().by_entry.remove(entry);
+    }
+
+    /// The kernel has locked the directory of this name, so no other rename has it.
+    pub fn begin_rename(&self, from: &Entry) -> Leaving<'_> {
+        self.state().leaving.insert(from.clone());
+        Leaving(self, from.clone())
+    }
+
+    /// The directory that an unanswered rename takes from this name.
+    pub fn leaving(&self, entry: &Entry) -> Option<u64> {
+        let state = self.state();
+        state.leaving.get(entry).and_then(|entry| state.by_entry.get(entry)).copied()
     }
 
     pub fn on_renamed(&self, from: Entry, to: Entry, is_exchange: bool) {

@@ -260,6 +260,11 @@ impl Tree<'_, '_> {
             (None, Some(other)) => self.check_removable(other, &rename.new_name, moved.is_directory())?,
             (None, None) => {}
         }
+        // One after the other, the first directory could have a new lease when the second one is free.
+        if other.is_some() && self.sessions.leases.recall(self.session, to.id) {
+            self.sessions.leases.recall(self.session, from.id);
+            return Err(refuse(Code::Busy, to.id));
+        }
         self.set_name(from.id, &rename.name, exchanged)?;
         self.set_name(to.id, &rename.new_name, Some(&moved))?;
         self.on_moved(moved.id, to.id)?;

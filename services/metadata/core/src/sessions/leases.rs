@@ -101,8 +101,9 @@ impl Leases {
         if is_leased {
             self.pauses.insert(directory, self.now + NAME_LEASE_PAUSE);
         }
-        self.is_recalling = is_leased && !Mutation::NameLeaseIgnored.is_on();
-        self.is_recalling
+        let waits = is_leased && !Mutation::NameLeaseIgnored.is_on();
+        self.is_recalling |= waits;
+        waits
     }
 
     /// Ends the leases whose recall a session has `confirmed`. Returns the recall of the others, if there are any.
