@@ -122,7 +122,10 @@ fn a_path_ends_with_its_keep_alives_its_maintenance_and_its_quorum() {
 
     cluster.kill_nodes(&[0, index]).unwrap();
     assert_eq!(status_of(next.io.write(id, 0, &[2; PAGE])), None, "the host must get no error");
-    let mut waiting = Controller::connect(gateway(&cluster, 3 - index), &host).unwrap();
+    // Its connect waits for longer than this keep-alive, and Linux 6.1 sends none meanwhile.
+    let quiet = Identity { keep_alive_ms: 3000, ..host.clone() };
+    let mut waiting = Controller::connect(gateway(&cluster, 3 - index), &quiet).unwrap();
+    waiting.admin.call(command(9, 0, &[0x0f, 0]), &[], 0).unwrap();
     cluster.wait_finding("NVME_NO_PATH", "web", true).unwrap();
     let size = waiting.admin.call(command(6, id, &[0]), &[], PAGE);
     assert_eq!(status_of(size), Some(status::NOT_READY), "the volume may have grown");

@@ -154,6 +154,9 @@ impl Queue {
             admin.leased_ns.set(now_ns);
             admin.rescan_if_due(now_ns);
         }
+        if controller.is_held.load(SeqCst) {
+            admin.heard_ns.set(now_ns);
+        }
         let keep_alive_ms = Some(admin.keep_alive_ms.get()).filter(|ms| *ms != 0);
         let keep_alive_ms = keep_alive_ms.or(controller.is_discovery.then_some(DISCOVERY_LIFE_MS));
         if keep_alive_ms
