@@ -1,5 +1,6 @@
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, NodeId};
+use xsan_formats::map::{ClusterMap, Node};
 use xsan_formats::nvme::Arrival;
 use xsan_formats::proto::nvme_export::Outcome;
 use xsan_formats::proto::nvme_report::Open;
@@ -167,8 +168,12 @@ fn of_two_machines_that_connect_at_once_the_second_never_takes_over() {
 
 #[test]
 fn a_node_with_the_nqn_of_another_machine_is_a_twin_on_its_own_gateway_too() {
-    let state = with_hosts(&["a"]);
-    let address_of = |node| state.map.nodes[&NodeId(node)].address.to_string();
+    let mut map = ClusterMap::clone(with_hosts(&["a"]).map());
+    for id in [1, 2] {
+        let node = Node { address: [10, 0, 0, id as u8].into(), ..map.nodes[&NodeId(id)].clone() };
+        map.nodes.insert(node.id, node);
+    }
+    let address_of = |node| map.nodes[&NodeId(node)].address.to_string();
     let path = |node, address: &str| NvmePath {
         node,
         portal: address_of(node),
@@ -176,11 +181,10 @@ fn a_node_with_the_nqn_of_another_machine_is_a_twin_on_its_own_gateway_too() {
         host_id: vec![],
     };
     let (own, second) = (address_of(1), address_of(2));
-    let neighbour = format!("{}.77", own.rsplit_once('.').unwrap().0);
     for (old, new, is_twin) in [
         (path(1, &own), path(2, &own), false),
         (path(1, &own), path(2, &second), true),
-        (path(2, &neighbour), path(1, &own), true),
+        (path(2, "10.0.0.77"), path(1, &own), true),
         (path(1, "192.0.2.1"), path(1, "198.51.100.1"), true),
         // One machine with a card in each subnet.
         (path(1, "192.0.2.1"), path(2, "198.51.100.1"), false),
@@ -190,7 +194,7 @@ fn a_node_with_the_nqn_of_another_machine_is_a_twin_on_its_own_gateway_too() {
             controllers: vec![NvmeController::default()],
             ..NvmeHost::default()
         };
-        assert_eq!(host.arrival(&new, true, &state.map) == Arrival::Twin, is_twin, "{host:?} {new:?}");
+        assert_eq!(host.arrival(&new, true, &map) == Arrival::Twin, is_twin, "{host:?} {new:?}");
     }
 }
 
