@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use xsan_tests::cluster::Cluster;
 use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::faults::rot;
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::{Client, NbdError};
 use xsan_tests::support::random::Random;
@@ -182,11 +183,12 @@ fn deleted_snapshots_of_several_clones_free_space_in_full_stores() {
                 random.fill(&mut unit[..2 * PAGE]);
                 client.write(at, &unit[..2 * PAGE]).unwrap();
             }
+            // A block that is still being destaged is interleaved in two steps, and may keep one unit more.
+            rot::wait_destaged(&cluster, name, 1).unwrap();
             cluster.control().take_snapshot(&format!("{name}@{number}")).unwrap();
         }
         content
     });
-    cluster.wait_destaged().unwrap();
     // Each of the twelve layers takes a slot, which counts like twelve units.
     wait_until_used(&cluster, 3 * (64 + 12 * 8) * UNIT as u64);
     cluster.create_volume("other", "1GiB", 3).unwrap();
