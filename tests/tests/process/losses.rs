@@ -58,7 +58,12 @@ fn blocks_of_nodes_that_were_given_up_fail_until_the_loss_is_accepted() -> Resul
     })?;
     // This write waits until the second node alone has the group.
     cluster.connect(gateway, "vm")?.write(0, &content[..PAGE])?;
-    let answer = cluster.cli(&["node", "safe-to-stop", &holders[1].node_name])?;
+    // During an election, the refusal has that reason instead.
+    let answer = until("a leader", SETTLE_DEADLINE, || {
+        let answer = cluster.cli(&["node", "safe-to-stop", &holders[1].node_name])?;
+        let is_early = answer.exit_code == Some(1) && answer.stdout.contains("has no leader");
+        Ok(if is_early { Look::NotYet(answer.stdout) } else { Look::Done(answer) })
+    })?;
     ensure!(
         answer.exit_code == Some(1) && answer.stdout.contains("too few complete copies"),
         "{}",
