@@ -22,7 +22,7 @@ use crate::settings::{self, Setting};
 use crate::{attributes, wire};
 
 const ID_BYTES_MAX: usize = 255;
-/// No rule has a transition, so its value has no effect. Terraform waits until it reads back what it has sent.
+/// No rule has a transition, so its value has no effect. Terraform waits until it reads the same value back.
 const SIZE_MIN: &str = "TransitionDefaultMinimumObjectSize";
 
 /// The stored rules, and the element behind them.
