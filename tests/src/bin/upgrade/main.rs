@@ -5,12 +5,14 @@
 //! At the end the cluster is secured and its authority is replaced, each with a kill in the middle.
 //! A second cluster has 33 stores, so that a pool from before 0.4.0 gets more groups after the upgrade.
 //! With `--sites`, it runs a mirror with a site of the earlier release at either end.
+//! With `--attached`, an NVMe host and mounts stay attached.
 //! Clients write, read and flush through all gateways, and verify every answer.
 //! Any error, lost write or unexpected refusal ends the run.
 
+mod attached;
 mod sites;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -48,6 +50,9 @@ struct Arguments {
     /// Only run the mirrors between both releases (needs root, and 0.4.0 or later)
     #[arg(long, conflicts_with = "record")]
     sites: bool,
+    /// Only upgrade a cluster with an NVMe host and mounts (needs root, a guest, and 0.4.0 or later)
+    #[arg(long, conflicts_with_all = ["record", "sites"])]
+    attached: bool,
 }
 
 fn main() -> ExitCode {
@@ -56,8 +61,12 @@ fn main() -> ExitCode {
     let result = match arguments.record {
         Some(archive) => released::record(arguments.from, &archive),
         None if arguments.sites => (0..2).try_for_each(|site| sites::mirror(&arguments.from, site)),
+        None if arguments.attached => attached::run(arguments.from, started),
         None => {
-            let start = |options| Upgrade::start(arguments.from.clone(), options, started);
+            let start = |options| {
+                let options = NodeOptions { programs: Some(arguments.from.clone()), ..options };
+                Upgrade::start(arguments.from.clone(), Cluster::start_with(NODES, options)?, started)
+            };
             let large = NodeOptions { stores: 11, ..NodeOptions::small() };
             start(NodeOptions::default()).and_then(Upgrade::run).and_then(|()| start(large)?.grow())
         }
@@ -82,10 +91,8 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    /// Starts a cluster of the earlier release and a client at each gateway.
-    fn start(old: PathBuf, options: NodeOptions, started: Instant) -> Result<Self> {
-        let options = NodeOptions { programs: Some(old.clone()), ..options };
-        let cluster = Cluster::start_with(NODES, options)?;
+    /// Starts a client at each gateway of a cluster of the earlier release.
+    fn start(old: PathBuf, cluster: Cluster, started: Instant) -> Result<Self> {
         cluster.create_volume(VOLUME, "1GiB", NODES)?;
         let gateways: Vec<_> = cluster.nodes().iter().map(Node::socket).collect();
         let writer = |index: usize| {
@@ -110,6 +117,10 @@ impl Upgrade {
 
     fn say(&self, line: impl AsRef<str>) {
         println!("{:6.1} s  {}", self.started.elapsed().as_secs_f64(), line.as_ref());
+    }
+
+    fn programs(&self, release: Release) -> &Path {
+        if release == Release::Old { &self.old } else { &self.new }
     }
 
     fn run(mut self) -> Result<()> {
@@ -216,8 +227,7 @@ impl Upgrade {
             status.nodes.iter().find(named).is_some_and(|node| node.primary_groups == 0)
         })?;
         self.cluster.stop_node(index)?;
-        let programs = if release == Release::Old { &self.old } else { &self.new };
-        self.cluster.use_programs(index, programs.clone());
+        self.cluster.use_programs(index, self.programs(release).to_owned());
         self.cluster.restart(index)?;
         self.cluster.cli(&["node", "maintenance", &name, "off"])?.succeeded()?;
         self.cluster.wait_healthy(RESYNC_DEADLINE)?;

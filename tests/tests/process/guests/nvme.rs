@@ -3,10 +3,11 @@
 use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::faults::proxy::Proxy;
+use xsan_tests::guests::ext4::DEVICE;
 use xsan_tests::guests::host::Host;
 use xsan_tests::load::nvme::{Controller, Identity, gateway};
 
-use crate::nvme::linux::{DEVICE, NQN, active_node, begin_load, end_load, grow, start, wait_for_writes};
+use crate::nvme::linux::{NQN, active_node, grow, start};
 
 const STALL_SECONDS_MAX: f64 = 10.0;
 
@@ -14,7 +15,7 @@ const STALL_SECONDS_MAX: f64 = 10.0;
 fn ext4_and_fio_outlast_kills_pauses_a_restart_and_growth() {
     let (mut cluster, mut guest, connect) = start();
     guest.run(&format!("{connect} -g -G")).unwrap();
-    begin_load(&mut guest);
+    guest.begin_load().unwrap();
     for fault in [Part::Data, Part::All]
         .into_iter()
         .flat_map(|part| [(part, false), (part, true)])
@@ -26,20 +27,20 @@ fn ext4_and_fio_outlast_kills_pauses_a_restart_and_growth() {
             (_, false) => cluster.kill_node(index).unwrap(),
             (part, true) => {
                 let paused = cluster.pause(index, part).unwrap();
-                wait_for_writes(&mut guest);
+                guest.wait_for_writes().unwrap();
                 paused.resume();
             }
         }
-        wait_for_writes(&mut guest);
+        guest.wait_for_writes().unwrap();
         if !cluster.node(index).is_running() {
             cluster.start_again(&[index]).unwrap();
         }
         cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     }
     cluster.kill_all().and_then(|()| cluster.start_again(&[0, 1, 2])).unwrap();
-    wait_for_writes(&mut guest);
+    guest.wait_for_writes().unwrap();
     grow(&cluster, &mut guest);
-    let longest = end_load(&mut guest);
+    let longest = guest.end_load().unwrap();
     println!("the longest stall: {longest:.1} s");
     assert!(longest <= STALL_SECONDS_MAX, "{longest} s");
 }
@@ -60,16 +61,16 @@ fn writes_that_a_proxy_delays_across_a_failover_cause_no_wrong_byte() {
             ))
             .unwrap();
     }
-    begin_load(&mut guest);
+    guest.begin_load().unwrap();
     for _ in 0..3 {
         let proxy = &proxies[active_node(&cluster)];
         proxy.hold();
         // fio overwrites its whole file in the meantime.
-        (0..10).for_each(|_| wait_for_writes(&mut guest));
+        (0..10).for_each(|_| guest.wait_for_writes().unwrap());
         assert!(proxy.release() > 0);
-        wait_for_writes(&mut guest);
+        guest.wait_for_writes().unwrap();
     }
-    let longest = end_load(&mut guest);
+    let longest = guest.end_load().unwrap();
     println!("the longest stall: {longest:.1} s");
     assert!(longest <= STALL_SECONDS_MAX, "{longest} s");
 }
@@ -78,15 +79,15 @@ fn writes_that_a_proxy_delays_across_a_failover_cause_no_wrong_byte() {
 fn a_mapped_volume_outlasts_the_removal_of_its_node() {
     let (mut cluster, mut guest, _) = start();
     guest.run("xsan-cli volume map vm --host web").unwrap();
-    begin_load(&mut guest);
+    guest.begin_load().unwrap();
     let index = active_node(&cluster);
     cluster.add_nodes(1).unwrap();
     cluster.run(&format!("node remove {} --yes --wait", cluster.node(index).name)).unwrap();
-    wait_for_writes(&mut guest);
+    guest.wait_for_writes().unwrap();
     cluster.wait_finding("NVME_PATH_LEFT", "web", true).unwrap();
     guest.wait("xsan-cli volume map vm --host web && [ \"$(cat /sys/class/nvme/*/state | xargs)\" = 'live live live' ]").unwrap();
     cluster.wait_finding("NVME_PATH_LEFT", "web", false).unwrap();
-    end_load(&mut guest);
+    guest.end_load().unwrap();
 }
 
 /// A cluster with the volume `vm` of two replicas, and a guest that it does not know.
@@ -144,16 +145,16 @@ fn a_host_without_multipath_has_one_device_that_outlasts_its_reconnects() {
     let added = cluster.cli_json(&["nvme", "host", "add", "web", "--nqn", NQN]).unwrap();
     cluster.run("nvme export vm --host web").unwrap();
     guest.run(&format!("{} -I {}", added["command"].as_str().unwrap(), &NQN[32..])).unwrap();
-    begin_load(&mut guest);
+    guest.begin_load().unwrap();
     assert_eq!(guest.run("ls -d /sys/block/nvme* | wc -l").unwrap(), "1");
     for _ in 0..3 {
         let active = cluster.cli_json(&["nvme", "host", "show", "web"]).unwrap()["active"].clone();
         cluster
             .kill_data(cluster.nodes().iter().position(|node| active == node.name.as_str()).unwrap())
             .unwrap();
-        wait_for_writes(&mut guest);
+        guest.wait_for_writes().unwrap();
     }
-    end_load(&mut guest);
+    guest.end_load().unwrap();
 }
 
 #[test]

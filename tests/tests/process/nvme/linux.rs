@@ -4,7 +4,6 @@
 
 use std::collections::HashMap;
 
-use serde_json::Value;
 use tonic::transport::Endpoint;
 use xsan_csi::proto::controller_client::ControllerClient;
 use xsan_csi::proto::node_client::NodeClient;
@@ -12,12 +11,12 @@ use xsan_csi::proto::volume_capability::Access;
 use xsan_csi::proto::{self, AccessMode, CapacityRange, Mode, VolumeAtPath, VolumeCapability};
 use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
+use xsan_tests::guests::ext4::DEVICE;
 use xsan_tests::guests::host::{FORWARDED_PORT, Host};
 use xsan_tests::load::nvme::{Controller, Identity, command, gateway, status, status_of};
 use xsan_tests::support::wait::{Look, until};
 
 pub const NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000007";
-pub const DEVICE: &str = "$(lsblk -dnpo NAME | grep nvme)";
 
 /// Returns the cluster with the volume `vm`, the guest as host `web`, and the command that connects it.
 pub fn start() -> (Cluster, Host, String) {
@@ -49,44 +48,6 @@ pub fn active_node(cluster: &Cluster) -> usize {
     .unwrap()
 }
 
-/// Makes ext4, and lets fio write and verify in rounds until `end_load`.
-pub fn begin_load(guest: &mut Host) {
-    guest.wait(&format!("test -b \"{DEVICE}\"")).unwrap();
-    guest.run(&format!("mkfs.ext4 -q {DEVICE} && mount {DEVICE} /mnt")).unwrap();
-    let fio = "fio --name=a --filename=/mnt/a --size=8m --io_size=400m --rw=randrw --bsrange=4k-256k --ioengine=libaio --direct=1 \
-        --iodepth=8 --fsync=16 --verify=crc32c --verify_backlog=32 --verify_fatal=1 --rate=2m,2m --runtime=10 --time_based \
-        --eta=never --output-format=json --output=/run/fio-$SECONDS.json \
-        --name=flushes --filename=/mnt/f --size=1m --rw=write --fsync=1 --thinktime=100ms --runtime=10 --time_based";
-    // Linux sends some commands in fio's own thread, without MSG_NOSIGNAL: see docs/limits.md.
-    guest.run(&format!("(trap '' PIPE; until [ -e /run/stop ]; do {fio} || exit; done) & load=$!")).unwrap();
-    wait_for_writes(guest);
-}
-
-pub fn wait_for_writes(guest: &mut Host) {
-    let written = "$(cat /sys/fs/ext4/nvme*/session_write_kbytes)";
-    guest
-        .run(&format!("before={written}"))
-        .and_then(|_| guest.wait(&format!("[ {written} -gt $((before + 1000)) ]")))
-        .unwrap();
-}
-
-/// Checks the file system, and returns the longest time of a request in seconds.
-pub fn end_load(guest: &mut Host) -> f64 {
-    guest
-        .run(&format!(
-            ": > /run/stop; wait $load && umount /mnt && e2fsck -fn {DEVICE} && ! dmesg | grep 'I/O error'"
-        ))
-        .unwrap();
-    let reports = guest.run("cat /run/fio-*.json | tr -d ' \\n'").unwrap();
-    let of_report = |report: Value| {
-        let longest = |job: usize, kind: &str| report["jobs"][job][kind]["lat_ns"]["max"].as_f64().unwrap();
-        // With libaio, fio can report a flush that is longer than its whole run. So the second job times those.
-        [(0, "read"), (0, "write"), (1, "write"), (1, "sync")].map(|(job, kind)| longest(job, kind) / 1e9)
-    };
-    let reports = serde_json::Deserializer::from_str(&reports).into_iter().map(Result::unwrap);
-    reports.flat_map(of_report).reduce(f64::max).unwrap()
-}
-
 pub fn grow(cluster: &Cluster, guest: &mut Host) {
     cluster.run("volume resize vm --size 64MiB").unwrap();
     guest.wait(&format!("[ $(blockdev --getsize64 {DEVICE}) = {} ]", 64 << 20)).unwrap();
@@ -103,12 +64,12 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
         cluster.node(0).log_text().unwrap().contains("host web is not authenticated: its secret is wrong")
     );
     guest.run(&connect).unwrap();
-    begin_load(&mut guest);
+    guest.begin_load().unwrap();
     assert_eq!(guest.run(&format!("blockdev --getss --getpbsz {DEVICE}")).unwrap(), "512\n4096");
     cluster.kill_data(active_node(&cluster)).unwrap();
-    wait_for_writes(&mut guest);
+    guest.wait_for_writes().unwrap();
     grow(&cluster, &mut guest);
-    end_load(&mut guest);
+    guest.end_load().unwrap();
     preempt(&cluster, &mut guest);
 
     guest.run("xsan-cli volume unmap vm && ! ls /sys/class/nvme/*/subsysnqn").unwrap();
