@@ -34,8 +34,8 @@ def opened(path, flags=os.O_RDONLY, **options):
 
 
 @contextmanager
-def paused(programs):
-    pids = [int(pid) for pid in os.environ[programs].split(":")]
+def paused(programs, first=0):
+    pids = [int(pid) for pid in os.environ[programs].split(":")[first:]]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
@@ -340,6 +340,28 @@ class Sharing(unittest.TestCase):
 
         with opened(self.a / "x/in") as fd:
             self.race(move, lambda: write("f", b"", dir_fd=fd))
+
+    def test_a_lookup_during_its_rename_leaves_a_directory_its_path(self):
+        for attempt in range(20):
+            a, b = (host / str(attempt) for host in [self.a, self.b])
+            (a / "x").mkdir(parents=True)
+            with opened(a) as top, opened(a / "x") as moved, ThreadPoolExecutor() as pool:
+                began = time.monotonic()
+                os.chmod(top, 0o755)
+                (b / "x").stat()
+                # The rename waits for the lease of the other host, and the lookup then waits behind the rename.
+                with paused("MOUNTERS", first=1):
+                    renamed = pool.submit(os.rename, "x", "y", src_dir_fd=top, dst_dir_fd=top)
+                    time.sleep(0.2)
+                    with paused("SERVICES"):
+                        found = pool.submit(os.access, "x", os.F_OK, dir_fd=top)
+                        time.sleep(0.2)
+                        is_in_time = time.monotonic() - began < 0.9 and not renamed.done() and not found.done()
+                        time.sleep(1)
+                renamed.result(), found.result()
+                if is_in_time:
+                    return self.assertEqual(os.readlink(f"/proc/self/fd/{moved}"), str(a / "y"))
+        self.fail("the lease always ended before the lookup")
 
     def test_a_write_fails_at_the_quota_and_loses_no_earlier_one(self):
         with opened(MOUNTS[0] / "limited/f", os.O_WRONLY | os.O_CREAT) as fd:
