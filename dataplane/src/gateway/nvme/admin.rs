@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{MapVersion, VolumeId};
 use xsan_formats::map::ClusterMap;
 use xsan_formats::proto::{NvmeController, NvmeHost, NvmePortal, NvmeTable};
@@ -178,8 +179,13 @@ impl Queue {
                 return self.end_controller(End::Cluster);
             } else if host.active == Some(own) && host.is_served(&map) && !controller.is_active.load(SeqCst) {
                 controller.announced_in.store(map.version.0, SeqCst);
-                controller.is_first.store(host.first == Some(own), SeqCst);
-                if host.first == Some(own) && controller.lists_early.load(SeqCst) {
+                // Below that level, the cluster records no start. A new controller that serves at once is the best sign.
+                let is_first = match map.feature_level >= FeatureLevel::NVME_PATHS {
+                    true => host.first == Some(own),
+                    false => controller.is_new.load(SeqCst) && controller.is_held.load(SeqCst),
+                };
+                controller.is_first.store(is_first, SeqCst);
+                if is_first && controller.lists_early.load(SeqCst) {
                     controller.namespaces().iter().for_each(|namespace| namespace.state().on_new_device());
                 }
                 controller.active_ns.get_or_init(|| now_ns);

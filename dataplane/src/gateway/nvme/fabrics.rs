@@ -129,19 +129,22 @@ impl Session {
             (Status::BUSY, format!("it has no multipath, and {problem}; boot it with nvme_core.multipath=Y"))
         };
         // A second path would be a second device with the same UUID.
-        if !has_multipath && if is_new { host.active.is_some() } else { host.is_further(path) } {
+        let has_other = host.active.is_some_and(|active| is_new || active.node != path.node);
+        if !has_multipath && (has_other || !is_new && host.is_further(path)) {
             return Err(single("a path already"));
         }
         controller.ready_ns.get_or_init(os::boottime_ns);
         (shared.report_now)();
+        let own =
+            || controller.serial.get().map(|serial| NvmeController { node: path.node, serial: *serial });
+        let is_listed = |host: &NvmeHost| own().is_some_and(|own| host.controllers.contains(&own));
         // Without multipath, Linux holds its I/O back only until this answer. With it, os-brick expects the device then.
         let may_answer = || {
-            let is_elsewhere = |active: NvmeController| Some(&active.serial) != controller.serial.get();
-            let is_served = |host: &NvmeHost| {
-                host.is_served(&shared.volumes.map()) && host.active.is_some_and(is_elsewhere)
+            let is_standby = |host: &NvmeHost| {
+                is_listed(host) && host.is_served(&shared.volumes.map()) && host.active != own()
             };
             controller.is_active.load(SeqCst)
-                || has_multipath && (!is_new || shared.table().host(host.id).is_some_and(is_served))
+                || has_multipath && (!is_new || shared.table().host(host.id).is_some_and(is_standby))
         };
         controller.is_held.store(true, SeqCst);
         let waiting = async {
@@ -151,6 +154,8 @@ impl Session {
         };
         _ = monoio::time::timeout(ACTIVE_WAIT, waiting).await;
         controller.is_held.store(false, SeqCst);
+        // The host goes on to its other paths, and may write through them. So a later report must not claim a start.
+        controller.is_new.fetch_and(shared.table().host(host.id).is_some_and(is_listed), SeqCst);
         if has_multipath || may_answer() { Ok(()) } else { Err(single("this path is not active yet")) }
     }
 

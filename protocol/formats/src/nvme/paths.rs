@@ -93,9 +93,11 @@ impl NvmeHost {
     pub fn arrival(&self, path: &NvmePath, is_new: bool, map: &ClusterMap) -> Arrival {
         let is_foreign = !self.has_address(&path.address) && !self.rivals_of(path, map).is_empty();
         let is_alone = self.controllers.is_empty();
+        // With temporary addresses of IPv6, a controller reconnects from a new one, while the others keep theirs.
+        let may_have_moved = is_alone || !is_new && path.address.contains(':');
         if is_alone && is_new && (is_foreign || !self.is_further(path)) {
             Arrival::Starts
-        } else if is_foreign && !is_alone || self.twins.contains(&path.address) {
+        } else if is_foreign && !may_have_moved || self.twins.contains(&path.address) {
             Arrival::Twin
         } else {
             Arrival::Joins

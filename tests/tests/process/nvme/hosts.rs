@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::load::nvme::{Controller, Identity, NvmeError, Queue, gateway, status, status_of};
 
@@ -50,6 +50,25 @@ fn a_standby_that_outlasts_a_power_failure_of_both_replicas_gets_no_flush() {
     }
     assert_eq!(probe_and_flush(&mut standby, id), Some(status::WRITE_FAULT));
     cluster.wait_finding("WRITES_LOST", "two", true).unwrap();
+}
+
+/// The first controller of a boot waits at a node without a lease, while the host writes through another one.
+#[test]
+fn a_start_that_is_reported_after_a_loss_gets_no_flush() {
+    let (mut cluster, host, id) = start(NodeOptions::small());
+    let further = Identity { reconnects: true, ..host.clone() };
+    drop(Controller::active(gateway(&cluster, 0), &host).unwrap());
+    wait_for_paths(&cluster, 0);
+    let paused = cluster.pause(0, Part::Control).unwrap();
+    let mut late = Controller::connect(gateway(&cluster, 0), &host).unwrap();
+    let mut active = Controller::active(gateway(&cluster, 1), &further).unwrap();
+    (0..3).for_each(|block| active.io.write(id, block << 22, &[1; PAGE]).unwrap());
+    lose_power(&mut cluster, &[1, 2]);
+    paused.resume();
+    if late.wait_active().is_err() {
+        late = Controller::active(gateway(&cluster, 0), &further).unwrap();
+    }
+    assert_eq!(probe_and_flush(&mut late, id), Some(status::WRITE_FAULT));
 }
 
 #[test]
@@ -185,6 +204,13 @@ fn a_host_gets_no_path_and_no_namespace_that_it_cannot_use_yet() {
         drop(only);
         wait_for_paths(&cluster, 0);
     }
+
+    // The host has moved to another node. A return to the first one would leave its device without a path.
+    let single = Identity { lacks_multipath: true, ..host.clone() };
+    let moved = Controller::active(gateway(&cluster, 1), &single).unwrap();
+    assert_eq!(refusal(&cluster, 0, &Identity { reconnects: true, ..single }), Some(status::BUSY));
+    drop(moved);
+    wait_for_paths(&cluster, 0);
 
     // os-brick takes the UUID on any path for a device, which needs an active path.
     let mut first = Controller::connect(gateway(&cluster, 0), &host).unwrap();

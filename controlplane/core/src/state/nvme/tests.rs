@@ -199,6 +199,16 @@ fn a_node_with_the_nqn_of_another_machine_is_a_twin_on_its_own_gateway_too() {
 }
 
 #[test]
+fn a_reconnect_from_another_temporary_address_is_no_twin() {
+    let path =
+        |address: &str| NvmePath { portal: "fd00::1".into(), address: address.into(), ..NvmePath::default() };
+    let controllers = vec![NvmeController { node: 1, serial: 1 }];
+    let host = NvmeHost { paths: vec![path("fd00::a")], controllers, ..NvmeHost::default() };
+    let arrivals = [false, true].map(|is_new| host.arrival(&path("fd00::b"), is_new, &with_hosts(&[]).map));
+    assert_eq!(arrivals, [Arrival::Joins, Arrival::Twin]);
+}
+
+#[test]
 fn a_host_returns_to_its_first_node_when_that_is_steady_and_stays() {
     let mut state = with_hosts(&["a"]);
     let active = |state: &ClusterState| state.nvme.hosts[0].active.unwrap().node;
