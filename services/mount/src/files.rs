@@ -5,12 +5,14 @@
 //!
 //! - `args`, `background`: the command line, and the start of the process that stays
 //! - `requests`: the kernel's requests, which `paths`, `mounted` and `opened` carry out
+//! - `awake`: the wait for the next of these
 //! - `inodes`, `places`, `mappings`, `own_calls`: the things that the kernel has cached
 //! - `view`, `convert`: inodes, attributes, times and errors in the kernel's terms
 //! - `snapshots`: the hidden directories `.snap`
 //! - `space`: the free space of the cluster
 
 mod args;
+mod awake;
 mod background;
 mod convert;
 mod inodes;
@@ -200,7 +202,7 @@ fn run(args: &Args, options: &Options) -> Result<(), Failure> {
             (fuse.n_threads, fuse.clone_fd) = (Some(threads), true);
             let device = attach(args.source(), &directory, options.flags).map_err(unusable)?;
             let session = Session::from_fd(
-                requests::Requests::new(Arc::clone(&mounted)),
+                requests::Requests::new(Arc::clone(&mounted), awake::Awake::new(device.try_clone()?)),
                 device,
                 SessionACL::All,
                 fuse,

@@ -26,6 +26,7 @@ use xsan_meta_core::proto::{
     Inode, Link, MakeName, Rename, SetAttribute, SetInode, Unlink, rename, set_attribute,
 };
 
+use super::awake::Awake;
 use super::convert::{self, Error, Result, bytes, with_limit};
 use super::inodes::LABEL;
 use super::mounted::Mounted;
@@ -42,6 +43,7 @@ pub struct Requests {
     mounted: Arc<Mounted>,
     runtime: tokio::runtime::Handle,
     has_selinux: bool,
+    awake: Awake,
 }
 
 /// Ends work that needs no clean-up when its program is killed. A change may still be made.
@@ -64,7 +66,7 @@ macro_rules! answer {
                 Ok($output) => $success,
                 Err(error) => $reply.error(error.into()),
             }
-        });
+        })
     }};
 }
 
@@ -88,25 +90,28 @@ fn ids(request: &Request) -> Ids {
 }
 
 impl Requests {
-    pub fn new(mounted: Arc<Mounted>) -> Self {
+    pub fn new(mounted: Arc<Mounted>, awake: Awake) -> Self {
         Self {
             mounted,
+            awake,
             runtime: tokio::runtime::Handle::current(),
             has_selinux: Path::new("/sys/fs/selinux/enforce").exists(),
         }
     }
 
-    /// Starts work that must reach its end. It wakes another thread only if it has to wait.
+    /// Starts work that must reach its end. It wakes another thread only if it has to wait, and returns whether it has ended.
     fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: &Request,
         work: impl FnOnce(Arc<Mounted>) -> F,
-    ) {
+    ) -> bool {
         let _entered = self.runtime.enter();
         let mut work = signals::for_caller(request.pid(), work(Arc::clone(&self.mounted))).boxed();
-        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+        let has_ended = work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        if !has_ended {
             self.runtime.spawn(work);
         }
+        has_ended
     }
 
     fn inode(&self, number: INodeNo) -> u64 {
@@ -170,7 +175,7 @@ impl Filesystem for Requests {
         let (entry, ids) = (self.entry(parent, name), ids(request));
         if matches!(&entry.1[..], b"." | b"..") {
             let is_parent = entry.1.len() == 2;
-            return answer!(
+            answer!(
                 self,
                 request,
                 reply,
@@ -180,10 +185,14 @@ impl Filesystem for Requests {
                     answer_entry(&mounted, reply, &inode, mounted.view.attributes_valid);
                 }
             );
-        }
-        answer!(self, request, reply, |mounted| mounted.look_up(&entry, ids).await?, |(inode, valid)| {
+        } else if answer!(self, request, reply, |mounted| mounted.look_up(&entry, ids).await?, |(
+            inode,
+            valid,
+        )| {
             answer_entry(&mounted, reply, &inode, valid);
-        });
+        }) {
+            self.awake.stay();
+        }
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, lookups: u64) {
@@ -362,16 +371,11 @@ impl Filesystem for Requests {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let inode = self.inode(ino);
         if snapshots::owns(inode) {
-            return answer!(
-                self,
-                request,
-                reply,
-                |mounted| mounted.snapshots.open(inode, flags.0).await?,
-                |file| {
-                    let (handle, flags) = mounted.opened.add(inode, file, flags.0);
-                    reply.opened(handle, flags);
-                }
-            );
+            answer!(self, request, reply, |mounted| mounted.snapshots.open(inode, flags.0).await?, |file| {
+                let (handle, flags) = mounted.opened.add(inode, file, flags.0);
+                reply.opened(handle, flags);
+            });
+            return;
         }
         answer!(self, request, reply, |mounted| mounted.open(inode).await?, |file| {
             mounted.inodes.refresh(&file, Some(flags.0)).await;
@@ -579,7 +583,8 @@ impl Filesystem for Requests {
         if self.mounted.inodes.lacks(inode, name.as_bytes()) {
             // After this error, `ls -l` asks no further file for its label. Labels mean nothing on such a host.
             let is_label = name.as_bytes() == LABEL && !self.has_selinux;
-            return reply.error(if is_label { Errno::EOPNOTSUPP } else { Errno::ENODATA });
+            reply.error(if is_label { Errno::EOPNOTSUPP } else { Errno::ENODATA });
+            return self.awake.stay();
         }
         let name = bytes(name);
         answer!(self, request, reply, |mounted| mounted.get_attribute(inode, name).await?, |value| {
