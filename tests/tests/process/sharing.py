@@ -303,6 +303,16 @@ class Sharing(unittest.TestCase):
                 self.assert_errno(errno.ENOENT, read, "g", dir_fd=fd)
             os.fstat(fd)
 
+    def test_snap_follows_an_open_directory_that_the_other_host_has_replaced(self):
+        (self.a / "anna/in").mkdir(parents=True)
+        write(self.a / "anna/in/f", b"own")
+        with opened(self.b / "anna/in") as fd:
+            os.rename(self.a / "anna", self.a / "moved")
+            (self.a / "anna/in").mkdir(parents=True)
+            write(self.a / "anna/in/f", b"other")
+            subprocess.run([os.environ["CLI"], "fs", "snapshot", "create", "home@moved"], check=True)
+            self.assertEqual(read(".snap/moved/f", dir_fd=fd), b"own")
+
     def race(self, change, use):
         """Runs both all the time, and returns the results of `use`."""
 

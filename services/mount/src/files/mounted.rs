@@ -66,7 +66,7 @@ impl Mounted {
         let inodes = Arc::new(Inodes::new(files.clone(), view.clone()));
         let watched = Arc::clone(&inodes);
         let files = files.with_watcher(move |inode| watched.on_changed(inode));
-        let snapshots = Snapshots::new(files.clone(), control.clone(), view.path.len());
+        let snapshots = Snapshots::new(files.clone(), control.clone());
         let space = Space::new(control, file_system_of(&files.record.name)).await;
         Arc::new(Self {
             files,

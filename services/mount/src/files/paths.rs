@@ -5,15 +5,20 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use xsan_meta_core::files::{ACCESS_ACL, ROOT, attribute_flag};
-use xsan_meta_core::proto::{GetInode, Inode, Link, MakeName, Refusal, Rename, RenameOver, Unlink, rename};
+use xsan_meta_core::limits::PAGE_ITEMS_MAX;
+use xsan_meta_core::proto::names::Item;
+use xsan_meta_core::proto::{
+    GetInode, Inode, Link, ListNames, MakeName, Refusal, Rename, RenameOver, Unlink, rename,
+};
 use xsan_meta_gateway::{File, Found};
 use xsan_protocol::error::Code;
 
 use super::convert::{Error, Result};
 use super::mounted::{Mounted, caller_has_group};
 use super::places::Entry;
-use super::snapshots::{self, Ids};
+use super::snapshots::{self, Ids, Path};
 
 /// A directory or a file that was removed has no names, and gets none.
 fn about_names(refusal: Refusal) -> Error {
@@ -72,14 +77,50 @@ impl Mounted {
                 Ok((inode, valid.saturating_sub(age)))
             }
             Err(Error(libc::ENOENT)) if entry.1 == snapshots::NAME && self.view.shows_snapshots => {
-                let path = self.places.path(self.view.root, entry.0).ok_or(Error(libc::ENOENT))?;
                 let directory =
                     self.files.inode(GetInode { inode: entry.0 }).await.map_err(|_| Error(libc::ENOENT))?;
-                let inode = self.snapshots.enter(directory, [&self.view.path[..], &path].concat()).await?;
+                let path = self.path_of(directory.clone()).await?;
+                let inode = self.snapshots.enter(directory, path).await?;
                 self.show(entry, &inode);
                 Ok((inode, valid))
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// The present path of a directory. Another host may have moved it, or the root of the mount.
+    async fn path_of(&self, mut directory: Inode) -> Result<Path> {
+        let (mut names, mut below_root, mut to_root) = (Vec::new(), None, self.view.path.iter().rev());
+        while directory.id != ROOT {
+            below_root = below_root.or((directory.id == self.view.root).then_some(names.len()));
+            let known =
+                if below_root.is_some() { to_root.next().cloned() } else { self.places.name(directory.id) };
+            names.push(self.name_of(&directory, known).await?);
+            directory = self.files.inode(GetInode { inode: directory.parent }).await.map_err(about_names)?;
+        }
+        names.reverse();
+        Ok(Path { root_depth: below_root.map_or(0, |below| names.len() - below), names })
+    }
+
+    /// Checks the `known` name of a directory. Searches its parent if that is wrong.
+    async fn name_of(&self, directory: &Inode, known: Option<Bytes>) -> Result<Bytes> {
+        if let Some(name) = known
+            && self
+                .files
+                .look_up(directory.parent, &name)
+                .await
+                .is_ok_and(|found| found.inode.id == directory.id)
+        {
+            return Ok(name);
+        }
+        let mut list = ListNames { directory: directory.parent, after: 0, limit: PAGE_ITEMS_MAX };
+        loop {
+            let items = self.files.list(list).await.map_err(about_names)?.items;
+            list.after = items.last().ok_or(Error(libc::ENOENT))?.cookie;
+            let is_it = |item: &Item| item.inode.as_ref().is_some_and(|inode| inode.id == directory.id);
+            if let Some(item) = items.into_iter().find(is_it) {
+                return Ok(item.name);
+            }
         }
     }
 

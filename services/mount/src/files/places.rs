@@ -1,6 +1,6 @@
 //! The places at which the kernel has its directories. It keeps one name for each, and moves it when a lookup finds another.
 //!
-//! They give the path of a `.snap`, and show that another host has moved a directory.
+//! They suggest the path of a `.snap`, and show that another host has moved a directory.
 //! A lookup is answered from here only while this host renames its directory.
 
 use std::collections::{HashMap, HashSet};
@@ -90,15 +90,7 @@ impl Places {
         self.state().remove(inode);
     }
 
-    /// The names from the directory `root` to another one.
-    pub fn path(&self, root: u64, mut directory: u64) -> Option<Vec<Bytes>> {
-        // Renames on other hosts can turn the places into a loop.
-        let (state, mut path, mut seen) = (self.state(), Vec::new(), HashSet::new());
-        while directory != root {
-            let (above, name) = state.by_inode.get(&directory).filter(|_| seen.insert(directory))?;
-            path.insert(0, name.clone());
-            directory = *above;
-        }
-        Some(path)
+    pub fn name(&self, directory: u64) -> Option<Bytes> {
+        self.state().by_inode.get(&directory).map(|(_, name)| name.clone())
     }
 }

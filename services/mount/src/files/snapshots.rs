@@ -55,12 +55,20 @@ fn error(refusal: Refusal) -> Error {
     }
 }
 
+/// The way from the root of the file system to a directory.
+#[derive(PartialEq, Eq)]
+pub struct Path {
+    pub names: Vec<Bytes>,
+    /// So many of them lead to the root of the mount.
+    pub root_depth: usize,
+}
+
 struct Slot {
     /// The number of its top.
     top: u64,
     /// The present directory with the `.snap`, and the names on the way there.
     directory: Inode,
-    path: Arc<[Bytes]>,
+    path: Arc<Path>,
     /// `None`: it is the `.snap` itself.
     snapshot: Option<FileSnapshot>,
     /// The snapshot, the directory in it, and those above that from the root on.
@@ -120,8 +128,6 @@ struct Slots {
 pub struct Snapshots {
     files: FileSystem,
     control: ControlClient,
-    /// The number of names on the way to the mount's root.
-    root_depth: usize,
     slots: Mutex<Slots>,
     listed: tokio::sync::Mutex<Option<(Instant, Vec<FileSnapshot>)>>,
 }
@@ -144,8 +150,8 @@ async fn allows(files: &FileSystem, directory: &Inode, (uid, gid): Ids, wanted: 
 }
 
 impl Snapshots {
-    pub fn new(files: FileSystem, control: ControlClient, root_depth: usize) -> Self {
-        Self { files, control, root_depth, slots: Mutex::default(), listed: tokio::sync::Mutex::default() }
+    pub fn new(files: FileSystem, control: ControlClient) -> Self {
+        Self { files, control, slots: Mutex::default(), listed: tokio::sync::Mutex::default() }
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots> {
@@ -170,7 +176,7 @@ impl Snapshots {
     }
 
     /// Returns the slot for a place. It keeps its number, unless the directory has moved.
-    fn slot_for(&self, directory: Inode, path: Arc<[Bytes]>, snapshot: Option<FileSnapshot>) -> Arc<Slot> {
+    fn slot_for(&self, directory: Inode, path: Arc<Path>, snapshot: Option<FileSnapshot>) -> Arc<Slot> {
         let mut slot = Slot { top: 0, directory, path, snapshot, opened: OnceCell::new() };
         let slots = &mut *self.slots();
         let known = slots.by_key.get(&slot.key()).and_then(|top| slots.by_top.get(top));
@@ -205,7 +211,7 @@ impl Snapshots {
     }
 
     /// Returns the `.snap` of a directory. It exists only while the file system has snapshots.
-    pub async fn enter(&self, directory: Inode, path: Vec<Bytes>) -> Result<Inode> {
+    pub async fn enter(&self, directory: Inode, path: Path) -> Result<Inode> {
         if self.all(false).await?.is_empty() && self.all(true).await?.is_empty() {
             return Err(Error(libc::ENOENT));
         }
@@ -222,7 +228,7 @@ impl Snapshots {
             }
             let mut found = files.inode(GetInode { inode: ROOT }).await.map_err(error)?;
             let mut above = Vec::new();
-            for name in slot.path.iter().cloned() {
+            for name in slot.path.names.iter().cloned() {
                 let next = files.inode(FindName { directory: found.id, name }).await.map_err(error)?;
                 let next = Some(next).filter(Inode::is_directory).ok_or(Error(libc::ENOENT))?;
                 above.push(std::mem::replace(&mut found, next));
@@ -249,7 +255,7 @@ impl Snapshots {
         }
         let (files, top, above) = self.open_slot(&slot).await?;
         // The mount of a subdirectory passes by those above its root.
-        let above = above.iter().skip(self.root_depth).map(|directory| (directory, SEARCH));
+        let above = above.iter().skip(slot.path.root_depth).map(|directory| (directory, SEARCH));
         for (directory, wanted) in Vec::from_iter(above.chain([(top, wanted)])) {
             if !allows(files, directory, ids, wanted).await? {
                 return Err(Error(libc::EACCES));
