@@ -1,6 +1,7 @@
-//! Reports the buckets with a flawed policy or expiry rule, if their service runs on this node.
+//! Reports the buckets with a flawed policy or rule, if their service runs on this node.
 //!
-//! S3 refuses such rules. They come from earlier releases and their backups, or a later key makes a grant void.
+//! S3 refuses such rules. They come from earlier releases and their backups, or a later key or a deleted
+//! webhook makes them void.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::problems::Problems;
 
 /// The reported buckets are read this often, so that a correction ends its finding.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// All buckets are read this often, and after each new service or key.
+/// All buckets are read this often, and after each new service or key, and each change of the webhooks.
 const PASS_INTERVAL: Duration = Duration::from_secs(3600);
 /// A pause for each bucket, so that many buckets do not keep their service busy.
 const BUCKET_PAUSE: Duration = Duration::from_millis(1);
@@ -32,7 +33,8 @@ pub async fn watch(gateway: Gateway, trust: Trust, node: u32, problems: Problems
         let catalog = gateway.link().catalog();
         let stores = catalog.stores.iter().filter(|store| store.node == node);
         let stores = BTreeMap::from_iter(stores.map(|store| (store.id, store.appointment)));
-        let cause = Some((stores.clone(), catalog.keys.last().map(|key| key.access_key.clone())));
+        let last_key = catalog.keys.last().map(|key| key.access_key.clone());
+        let cause = Some((stores.clone(), last_key, catalog.webhooks.len()));
         if cause != last_cause || passed.elapsed() >= PASS_INTERVAL {
             due.extend(catalog.buckets.iter().map(|bucket| bucket.name.clone()));
             (last_cause, passed) = (cause, Instant::now());

@@ -26,9 +26,14 @@ pub fn check(rules: &[CORSRule]) -> S3Result {
         if let Some(method) = rule.allowed_methods.iter().find(|method| !METHODS.contains(&method.as_str())) {
             return Err(s3_error!(InvalidRequest, "a CORS rule cannot allow the method {method}"));
         }
-        let mut patterns = rule.allowed_origins.iter().chain(rule.allowed_headers.iter().flatten());
-        if let Some(pattern) = patterns.find(|pattern| pattern.matches('*').count() > 1) {
-            return Err(s3_error!(InvalidRequest, "the pattern {pattern} has more than one *"));
+        for pattern in rule.allowed_origins.iter().chain(rule.allowed_headers.iter().flatten()) {
+            let problem = match pattern.split_once("://") {
+                _ if pattern.matches('*').count() > 1 => "has more than one *",
+                _ if pattern.contains([',', ' ', '\n']) => "is a list; give each item its own element",
+                Some((_, host)) if host.contains('/') => "has a path; browsers send an origin without any /",
+                _ => continue,
+            };
+            return Err(s3_error!(InvalidRequest, "the pattern {pattern} {problem}"));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ impl Inspector {
         Self(Access::new(gateway, trust))
     }
 
-    /// Describes the first flaw of a bucket's expiry rules, and that of its policy.
+    /// Describes the first flaw of a bucket's expiry rules, of its policy, and of its notifications.
     pub async fn flaw(&self, bucket: &str) -> Result<Option<String>> {
         let record = self.0.gateway.bucket(bucket).await?.settings().await?;
         let of_policy = record.documents.get(settings::POLICY).and_then(|text| {
@@ -24,6 +24,18 @@ impl Inspector {
             let checked = policy.and_then(|policy| policy.check_effect(|one| self.0.is_foreign(one, bucket)));
             checked.err().map(|error| format!("in its access policy, {error}"))
         });
-        Ok(expiry_flaw(&record).into_iter().chain(of_policy).reduce(|a, b| format!("{a}; {b}")))
+        let catalog = self.0.gateway.link().catalog();
+        let mut notices = record.notices.iter().flat_map(|all| &all.rules);
+        let of_notices = notices.find(|rule| catalog.webhook(&rule.webhook).is_none()).map(|rule| {
+            format!(
+                "its notification {:?} is for the webhook {}, which does not exist",
+                rule.id, rule.webhook
+            )
+        });
+        Ok(expiry_flaw(&record)
+            .into_iter()
+            .chain(of_policy)
+            .chain(of_notices)
+            .reduce(|a, b| format!("{a}; {b}")))
     }
 }

@@ -8,6 +8,7 @@ use xsan_client::view::bucket::NewKeyView;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{self, AccessKey, MetaProcess};
+use xsan_s3_rights::Policy;
 use xsan_trust::audit::Begun;
 
 use super::fields::invalid;
@@ -97,14 +98,19 @@ pub(super) async fn download(mut action: Action) -> Outcome {
     Ok(json!({ "url": format!("/api/download?grant={grant}") }))
 }
 
-/// Returns a key with its secret, if the caller sees it and it may use the bucket.
-async fn signing_key(caller: &Caller, name: &str, bucket: &str) -> Result<AccessKey, Failure> {
+/// Returns a key with its secret, if the caller sees it and it may get the object.
+async fn signing_key(caller: &Caller, name: &str, bucket: &str, object: &str) -> Result<AccessKey, Failure> {
     let seen = call!(caller, ListKeys, proto::ListKeysRequest {}).keys;
     let is_seen =
         |key: &AccessKey| seen.iter().any(|one| one.name == name && one.access_key == key.access_key);
     let state = caller.context.handle.state();
-    let found = state.catalog().keys.iter().find(|key| is_seen(key) && key.allows(bucket)).cloned();
-    found.ok_or_else(|| Failure::new(Code::NotFound, format!("you have no key {name} for bucket {bucket}")))
+    let may_get = |policy: &str| {
+        policy.is_empty()
+            || Policy::parse_of_key(policy).is_ok_and(|policy| policy.may_get(name, bucket, object))
+    };
+    let is_fit = |key: &&AccessKey| is_seen(key) && key.allows(bucket) && may_get(&key.access_policy);
+    let missing = || format!("you have no key {name} that may get this object of bucket {bucket}");
+    state.catalog().keys.iter().find(is_fit).cloned().ok_or_else(|| Failure::new(Code::NotFound, missing()))
 }
 
 /// A bucket as links name it. A domain replaces the node's address, and keeps its scheme and port.
@@ -130,7 +136,7 @@ pub(super) async fn share(mut action: Action) -> Outcome {
         ));
     }
     action.caller.bucket("GetObject", &name).await?.info(&key).await?;
-    let access = signing_key(&action.caller, &signer, &name).await?;
+    let access = signing_key(&action.caller, &signer, &name, &key).await?;
     let gateways = gateways(&action.caller).await?;
     let (endpoint, domain) = (NewKeyView::of(&access, &gateways).endpoint, &action.caller.context.s3_domain);
     let bucket = endpoint.and_then(|endpoint| linked_bucket(&endpoint, domain.as_deref(), &name));

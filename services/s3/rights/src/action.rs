@@ -42,6 +42,7 @@ actions! {
 ///
 /// `GetObjectAttributes` needs `GetObject`. Keys list their own buckets, whatever a policy says.
 pub const UNUSED: &[&str] = &[
+    "DescribeJob",
     "GetObjectAttributes",
     "GetObjectVersionAttributes",
     "GetObjectTorrent",

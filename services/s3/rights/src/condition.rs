@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use crate::action::Action;
 use crate::pattern::Pattern;
 
 /// The facts that conditions can name, in lower case. A name that ends with `/` is followed by the key of a tag.
@@ -199,6 +200,36 @@ impl Condition {
             (false, true) => values.iter().all(passes),
             (false, false) => values.iter().any(passes),
         })
+    }
+
+    /// Whether any request for this action can have its fact.
+    fn is_about(&self, action: Action) -> bool {
+        match self.key.split('/').next().unwrap_or_default() {
+            "s3:existingobjecttag" => action.sees_object(),
+            "s3:requestobjecttag" | "s3:requestobjecttagkeys" => action.name().starts_with("PutObject"),
+            "s3:prefix" | "s3:delimiter" | "s3:max-keys" => {
+                matches!(action, Action::ListBucket | Action::ListBucketVersions)
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns its key and its problem, if it cannot do what it says. `named` has the actions of each name in its statement.
+    pub fn flaw(&self, allows: bool, named: &[Vec<Action>]) -> Option<(&str, String)> {
+        let is_void = |actions: &&Vec<Action>| !actions.iter().any(|action| self.is_about(*action));
+        // Manuals list further actions beside those of a condition. That is harmless if they get no right by it.
+        let widens = if allows { self.is_negated } else { !self.passes_if_absent };
+        let void = named.iter().find(is_void).filter(|_| widens || named.iter().all(|one| is_void(&one)));
+        let problem = match (&self.test, self.key == "aws:sourceip") {
+            (Test::Address(_), false) => "is no address".to_owned(),
+            (Test::Equals(texts) | Test::EqualsInAnyCase(texts) | Test::Like(texts), true)
+                if texts.iter().any(Pattern::has_slash) =>
+            {
+                "needs IpAddress or NotIpAddress for a network".to_owned()
+            }
+            _ => format!("is no fact of s3:{}", void?.first()?.name()),
+        };
+        Some((&self.key, problem))
     }
 
     /// Whether only known callers can meet it: named keys, or the hosts of small networks.

@@ -44,9 +44,17 @@ impl Pattern {
         self.text.contains('*') || self.text.split_once('/').is_some_and(|(_, key)| !key.is_empty())
     }
 
-    /// Whether this resource matches some bucket itself.
-    pub fn names_buckets(&self) -> bool {
-        !self.text.contains('/')
+    /// A resource with one matches no bucket itself.
+    pub fn has_slash(&self) -> bool {
+        self.text.contains('/')
+    }
+
+    /// The first part of this resource, if it has a character that no name of a bucket has.
+    pub fn impossible_bucket(&self) -> Option<&str> {
+        let is_possible = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || ".-*?".contains(c);
+        let bucket = bucket_of(&self.text);
+        let plain = if self.has_variable { with_name(bucket, "a") } else { bucket.to_owned() };
+        (plain.is_empty() || !plain.chars().all(is_possible)).then_some(bucket)
     }
 
     /// The bucket of this resource, if it can match no other.

@@ -16,6 +16,8 @@ const VERSION: &str = "2012-10-17";
 /// The version of a policy that names none. It has no variables.
 const FIRST_VERSION: &str = "2008-10-17";
 const LIST_BUCKETS: &str = "s3:ListAllMyBuckets";
+/// The manual of Tempo has it. It is no action, also at AWS.
+const LIST_OBJECTS: &str = "s3:ListObjects";
 const RESOURCE_START: &str = "arn:aws:s3:::";
 /// Characters of the policy's own text that an error shows.
 const QUOTE_CHARS: usize = 80;
@@ -63,7 +65,7 @@ pub(crate) struct Statement {
     /// As `BUCKET` or `BUCKET/KEY`.
     resources: Listed<Pattern>,
     conditions: Vec<Condition>,
-    /// The first of its actions that applies to none of its resources.
+    /// The first of its parts that cannot do what it says.
     flaw: Option<PolicyError>,
 }
 
@@ -161,6 +163,13 @@ fn actions(texts: &[&str], is_negated: bool) -> Result<Vec<Action>, PolicyError>
     Ok(Action::ALL.iter().zip(&known).filter(|(_, name)| is_meant(name)).map(|(action, _)| *action).collect())
 }
 
+/// A grant of everything but a bucket itself would give all its objects.
+fn flaw_of_exceptions(actions: &[Action], exceptions: &[Pattern]) -> Option<PolicyError> {
+    let problem = format!("excepts no object; it needs {RESOURCE_START}BUCKET/*");
+    (actions.iter().any(|action| action.is_about_object()) && !exceptions.iter().any(Pattern::names_objects))
+        .then(|| wrong("NotResource", "", &problem))
+}
+
 /// The terms of all statements of one policy.
 struct Parser<'a> {
     /// `None`: the policy is that of a key.
@@ -169,6 +178,8 @@ struct Parser<'a> {
     is_stored: bool,
     has_variables: bool,
     text_count: usize,
+    /// The account or user of AWS that the key stands for.
+    holder: Option<String>,
 }
 
 impl Parser<'_> {
@@ -210,14 +221,18 @@ impl Parser<'_> {
         Ok(all)
     }
 
-    fn principals(&self, fields: &Fields<'_>, allows: bool) -> Result<Listed<Principal>, PolicyError> {
+    fn principals(&mut self, fields: &Fields<'_>, allows: bool) -> Result<Listed<Principal>, PolicyError> {
         if self.bucket.is_none() {
-            // The manuals of Loki and rclone name the account or user at AWS. The key takes its place.
+            // The manuals of Loki and rclone name one account or user at AWS. The key takes its place.
+            // Without an account, that would be another key of this cluster.
             let is_holder = |json: &Json| {
                 let names =
                     Fields::of(json, "a principal", &["AWS"]).ok().and_then(|all| all.get("AWS")?.texts());
-                allows
-                    && names.is_some_and(|names| names.iter().all(|name| name.starts_with("arn:aws:iam::")))
+                let is_it = |name: &str| {
+                    name.strip_prefix("arn:aws:iam::").is_some_and(|account| !account.starts_with(':'))
+                        && self.holder.get_or_insert_with(|| name.to_owned()) == name
+                };
+                allows && names.is_some_and(|names| names.into_iter().all(is_it))
             };
             return match fields.get("NotPrincipal").is_none() && fields.get("Principal").is_none_or(is_holder)
             {
@@ -259,12 +274,9 @@ impl Parser<'_> {
         let (paths, are_others) = fields.either("Resource")?;
         let mut paths = self.counted("Resource", paths)?;
         // Manuals also grant rights in other services. Leaving these out never allows more.
-        if self.bucket.is_none()
-            && allows
-            && !is_negated
-            && named.iter().any(|text| is_of_other_service(text))
-        {
-            named.retain(|text| !is_of_other_service(text));
+        let is_left_out = |text: &&str| is_of_other_service(text) || *text == LIST_OBJECTS;
+        if self.bucket.is_none() && allows && !is_negated && named.iter().any(is_left_out) {
+            named.retain(|text| !is_left_out(text));
             paths.retain(|text| are_others || !text.starts_with("arn:") || text.starts_with(RESOURCE_START));
             if named.is_empty() {
                 return Ok(None);
@@ -286,7 +298,19 @@ impl Parser<'_> {
         let conditions =
             fields.get("Condition").map(|json| self.conditions(json)).transpose()?.unwrap_or_default();
         let mut actions = actions(&named, is_negated)?;
-        let flaw = if is_negated || are_others { None } else { self.flaw(&named, &resources.items) };
+        let of_names =
+            named.iter().map(|text| self::actions(&[text], false)).collect::<Result<Vec<_>, _>>()?;
+        let of_names = if is_negated { vec![actions.clone()] } else { of_names };
+        let flaw = match (is_negated, are_others) {
+            (false, false) => self.flaw(&named, &of_names, &resources.items),
+            (_, true) if allows => flaw_of_exceptions(&actions, &resources.items),
+            _ => None,
+        };
+        let of_names = Vec::from_iter(of_names.into_iter().filter(|actions| !actions.is_empty()));
+        let flaw = flaw.or_else(|| {
+            let (key, problem) = conditions.iter().find_map(|one| one.flaw(allows, &of_names))?;
+            Some(wrong("the key of the condition", key, &problem))
+        });
         if !allows && !is_negated {
             // As in MinIO. At AWS, `versionId=null` passes a denial of `GetObject`.
             actions.extend(actions.clone().into_iter().map(Action::of_version));
@@ -295,23 +319,20 @@ impl Parser<'_> {
     }
 
     /// A denial of `DeleteObject` on the bucket itself would protect nothing. A wildcard needs only one action that applies.
-    fn flaw(&self, actions: &[&str], resources: &[Pattern]) -> Option<PolicyError> {
+    fn flaw(&self, names: &[&str], actions: &[Vec<Action>], resources: &[Pattern]) -> Option<PolicyError> {
         let has_objects = resources.iter().any(Pattern::names_objects);
         let has_bucket = resources.iter().any(|resource| match self.bucket {
             Some(bucket) => resource.matches(None, bucket),
-            None => resource.names_buckets(),
+            None => !resource.has_slash(),
         });
-        let applies = |action: &&Action| if action.is_about_object() { has_objects } else { has_bucket };
-        actions.iter().find_map(|text| {
-            let pattern = text.to_ascii_lowercase();
-            let is_meant = |action: &&Action| pattern::matches(&pattern, &in_policy(action.name()));
-            let mut meant = Action::ALL.iter().filter(is_meant);
-            let keys = if meant.clone().next()?.is_about_object() { "/*" } else { "" };
+        let applies = |action: &Action| if action.is_about_object() { has_objects } else { has_bucket };
+        names.iter().zip(actions).find_map(|(text, meant)| {
+            let keys = if meant.first()?.is_about_object() { "/*" } else { "" };
             let problem = format!(
                 "applies to no resource of its statement; it needs {RESOURCE_START}{}{keys}",
                 self.bucket.unwrap_or("BUCKET")
             );
-            meant.find(applies).is_none().then(|| wrong("the action", text, &problem))
+            (!meant.iter().any(applies)).then(|| wrong("the action", text, &problem))
         })
     }
 }
@@ -338,7 +359,10 @@ impl Policy {
         policy.check_effect(|_| false)?;
         let grants = policy.statements.iter().filter(|one| one.allows && !one.resources.is_negated);
         let mut buckets = grants.flat_map(|one| &one.resources.items).filter_map(Pattern::only_bucket);
-        if let Some(bucket) = buckets.find(|bucket| !may_have(bucket)) {
+        let mut all = policy.statements.iter().flat_map(|one| &one.resources.items);
+        if let Some(bucket) =
+            buckets.find(|bucket| !may_have(bucket)).or(all.find_map(Pattern::impossible_bucket))
+        {
             return Err(wrong("the bucket", bucket, "has no valid name that a pattern of the key matches"));
         } else if policy.statements.is_empty() {
             return Err(wrong("the policy", "", "has no statement about S3"));
@@ -363,6 +387,16 @@ impl Policy {
         grants.any(|one| one.resources.is_negated || one.resources.items.iter().any(is_it))
     }
 
+    /// Whether the policy of the key `name` lets some request get an object.
+    pub fn may_get(&self, name: &str, bucket: &str, key: &str) -> bool {
+        let resource = format!("{bucket}/{key}");
+        let mut about = self.statements.iter().filter(|one| {
+            one.actions.contains(&Action::GetObject)
+                && one.resources.has(|pattern| pattern.matches(Some(name), &resource))
+        });
+        about.clone().any(|one| one.allows) && about.all(|one| one.allows || !one.conditions.is_empty())
+    }
+
     fn read(bucket: Option<&str>, text: &[u8], is_stored: bool) -> Result<Self, PolicyError> {
         if text.len() > POLICY_BYTES_MAX {
             return Err(wrong("the policy", "", &format!("has more than {POLICY_BYTES_MAX} bytes")));
@@ -377,7 +411,7 @@ impl Policy {
         };
         let listed = fields.get("Statement").map(Json::items).filter(|items| !items.is_empty());
         let listed = listed.ok_or_else(|| wrong("the policy", "", "has no statement"))?;
-        let mut parser = Parser { bucket, is_stored, has_variables, text_count: 0 };
+        let mut parser = Parser { bucket, is_stored, has_variables, text_count: 0, holder: None };
         let statements = listed.iter().filter_map(|json| parser.statement(json).transpose());
         Ok(Self { statements: statements.collect::<Result<_, _>>()? })
     }
@@ -396,6 +430,17 @@ impl Policy {
                 )),
                 _ => statement.flaw.clone().map_or(Ok(()), Err),
             }
+        })
+    }
+
+    /// Refuses the denial for a misspelt key, which would protect nothing. A stored one may outlast its key.
+    pub fn check_denied_keys(&self, exists: impl Fn(&str) -> bool) -> Result<(), PolicyError> {
+        let denials = self.statements.iter().filter(|one| !one.allows && !one.principals.is_negated);
+        denials.flat_map(|one| &one.principals.items).try_for_each(|principal| match principal {
+            Principal::Key(name) if !exists(name) => {
+                Err(wrong("the principal", name, "is no key of this cluster"))
+            }
+            _ => Ok(()),
         })
     }
 

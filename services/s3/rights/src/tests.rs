@@ -242,6 +242,38 @@ fn an_action_needs_a_resource_of_its_kind() {
     }
 }
 
+#[test]
+fn a_condition_an_exception_or_a_principal_that_would_protect_nothing_is_refused() {
+    let on = |actions: Value, operator: &str, key: &str, value: &str| json!({ "Action": actions, "Condition": { operator: { key: value } } });
+    let (tag, listing) = ("s3:ExistingObjectTag/keep", json!(["s3:ListBucket", "s3:GetObject"]));
+    for (effect, changes, expected) in [
+        (
+            "Deny",
+            on(json!(["s3:GetObject", "s3:DeleteObject"]), "StringEquals", tag, "1"),
+            Some("s3:DeleteObject"),
+        ),
+        ("Deny", on(json!("s3:*"), "StringEquals", tag, "1"), None),
+        (
+            "Allow",
+            on(listing.clone(), "StringNotLike", "s3:prefix", "private/*"),
+            Some("no fact of s3:GetObject"),
+        ),
+        ("Allow", on(listing, "StringLike", "s3:prefix", "open/*"), None),
+        ("Allow", on(json!("s3:GetObject"), "StringLike", "s3:prefix", "open/*"), Some("no fact")),
+        ("Deny", on(json!("s3:*"), "StringEquals", "aws:SourceIp", "10.0.0.0/8"), Some("needs IpAddress")),
+        ("Deny", on(json!("s3:*"), "IpAddress", "aws:Referer", "10.0.0.0/8"), Some("is no address")),
+        ("Allow", json!({ "NotResource": "arn:aws:s3:::box" }), Some("excepts no object")),
+        ("Allow", json!({ "NotResource": "arn:aws:s3:::box/secret/*" }), None),
+        ("Deny", json!({ "Principal": { "AWS": "arn:aws:iam:::user/ana" } }), Some("is no key")),
+        ("Deny", json!({ "Principal": { "AWS": "arn:aws:iam:::user/anna" } }), None),
+    ] {
+        let policy = parse(&[statement(effect, &changes)]).unwrap();
+        let error = policy.check_effect(|_| false).and(policy.check_denied_keys(|name| name == "anna")).err();
+        let is_expected = error.as_ref().map(|error| error.to_string().contains(expected.unwrap_or("?")));
+        assert_eq!(is_expected, expected.map(|_| true), "{changes}: {error:?}");
+    }
+}
+
 fn of_key(statements: &Value) -> Result<Policy, PolicyError> {
     let text = json!({ "Version": "2012-10-17", "Statement": statements }).to_string();
     Policy::parse_of_key(&Policy::admit_for_key(&text, |bucket| bucket != "foreign")?)
@@ -251,11 +283,12 @@ fn of_key(statements: &Value) -> Result<Policy, PolicyError> {
 fn the_policy_of_a_key_only_narrows_its_rights() {
     let policy = of_key(&json!([
         { "Effect": "Allow", "Action": ["s3:GetObject", "kms:Decrypt"], "Resource": ["arn:aws:s3:::b*/${aws:username}/*", "arn:aws:kms:a"] },
-        { "Effect": "Allow", "Action": "s3:ListAllMyBuckets", "Resource": "*" },
+        { "Effect": "Allow", "Action": ["s3:ListAllMyBuckets", "s3:ListObjects", "s3:Describe*"], "Resource": "*" },
         { "Effect": "Deny", "Action": "s3:DeleteObject", "Resource": "*" },
     ]))
     .unwrap();
     assert_eq!(["box", "other"].map(|bucket| policy.reaches("anna", bucket)), [true, false]);
+    assert_eq!(["anna/a", "bert/a"].map(|key| policy.may_get("anna", "box", key)), [true, false]);
     let (anna, open) = (
         Caller { has_bucket: true, policy: Some(&policy), ..OTHER },
         rules(&[statement("Allow", &json!({}))]),
@@ -290,6 +323,12 @@ fn a_policy_of_a_key_that_cannot_do_what_it_says_is_refused() {
     for (changes, expected) in [
         (json!({ "Principal": "*" }), "other callers"),
         (json!({ "Effect": "Deny", "Principal": { "AWS": "arn:aws:iam::1:user/a" } }), "other callers"),
+        (json!({ "Principal": { "AWS": "arn:aws:iam:::user/admin" } }), "other callers"),
+        (
+            json!({ "Principal": { "AWS": ["arn:aws:iam::1:user/a", "arn:aws:iam::1:user/b"] } }),
+            "other callers",
+        ),
+        (json!({ "Effect": "Deny", "Resource": "arn:aws:s3:::<bucket>/*" }), "no valid name"),
         (json!({ "Action": "ec2:CreateVolume" }), "no statement about S3"),
         (json!({ "Effect": "Deny", "Action": "s4:DeleteObject" }), "not known"),
         (json!({ "Effect": "Deny", "Action": "s3:ListAllMyBuckets" }), "cannot be denied"),

@@ -164,8 +164,12 @@ fn filter(rule: &LifecycleRule) -> S3Result<ExpiryRule> {
     let size = |bytes: Option<i64>| {
         bytes.map(u64::try_from).transpose().map_err(|_| s3_error!(InvalidArgument, "a size is negative"))
     };
+    let prefix = and.prefix.or(filter.prefix).or(rule.prefix.clone()).unwrap_or_default();
+    if prefix.starts_with(['\r', '\n']) {
+        return Err(s3_error!(InvalidArgument, "its prefix begins with a line break"));
+    }
     Ok(ExpiryRule {
-        prefix: and.prefix.or(filter.prefix).or(rule.prefix.clone()).unwrap_or_default(),
+        prefix,
         tags: attributes::parse_tags(
             and.tags.into_iter().flatten().chain(filter.tag).collect(),
             OBJECT_TAGS_MAX,
@@ -189,6 +193,8 @@ fn with_actions(mut converted: ExpiryRule, rule: &LifecycleRule) -> S3Result<Exp
             expiration.expired_object_delete_marker,
         ) {
             (days @ Some(_), None, None | Some(false)) => converted.days = Some(positive("Days", days)?),
+            // Programs send the first day of their calendar for a date that is not set. Everything would expire at once.
+            (None, Some(0), _) => return Err(s3_error!(InvalidArgument, "Date must be after 1970-01-01")),
             (None, Some(time), None | Some(false)) if time.is_multiple_of(DAY_MS) => {
                 converted.at_unix_ms = Some(time)
             }
@@ -332,6 +338,8 @@ mod tests {
             ("", String::new(), "InvalidRequest"),
             ("", xml("Expiration/Days", "0"), "InvalidArgument"),
             ("", xml("Expiration/Date", "2030-01-01T00:00:00+01:00"), "InvalidArgument"),
+            ("", xml("Expiration/Date", "0001-01-01T00:00:00Z"), "InvalidArgument"),
+            ("<Prefix>\n  tmp/\n</Prefix>", xml("Expiration/Days", "1"), "InvalidArgument"),
             ("", xml("Expiration", &days_and_date), "MalformedXML"),
             ("", xml("NoncurrentVersionExpiration/NoncurrentDays", "0"), "InvalidArgument"),
             ("<Prefix>a</Prefix>", abort("0"), "InvalidArgument"),

@@ -118,7 +118,9 @@ fn rule(queue: &mut QueueConfiguration, catalog: &Catalog, old_arns: &[String]) 
             _ => return Err(s3_error!(InvalidArgument, "the name of a filter must be prefix or suffix")),
         };
         let value = filter.value.clone().unwrap_or_default();
-        if value.len() > KEY_BYTES_MAX || place.replace(value).is_some() {
+        if value.starts_with('*') || value.ends_with('*') {
+            return Err(s3_error!(InvalidArgument, "the filter {value:?} is no pattern; remove its *"));
+        } else if value.len() > KEY_BYTES_MAX || place.replace(value).is_some() {
             return Err(s3_error!(
                 InvalidArgument,
                 "a rule has at most one prefix and one suffix, of {KEY_BYTES_MAX} bytes each"

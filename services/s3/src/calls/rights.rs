@@ -32,8 +32,12 @@ pub async fn put_bucket_policy(
     context: &mut Context<'_>,
     input: dto::PutBucketPolicyInput,
 ) -> S3Result<dto::PutBucketPolicyOutput> {
+    let catalog = context.access.gateway.catalog().await.or_s3()?;
     let policy = Policy::parse(&input.bucket, input.policy.as_bytes())
         .and_then(|policy| {
+            policy.check_denied_keys(|name| {
+                catalog.keys.iter().any(|key| key.name == name || key.access_key == name)
+            })?;
             policy.check_effect(|one| context.access.is_foreign(one, &input.bucket)).map(|()| policy)
         })
         .map_err(|error| s3_error!(MalformedPolicy, "{error}"))?;

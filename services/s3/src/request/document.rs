@@ -1,7 +1,8 @@
 //! Checks the XML of a request before s3s parses it.
 //!
-//! s3s does not compare its digests. It also skips unknown and misplaced elements, text between elements, CDATA sections
-//! and declarations of entities. So it reads `<Filter>tmp/</Filter>` as a filter that selects all objects.
+//! s3s does not compare its digests. It also skips unknown and misplaced elements, attributes, text between elements and
+//! behind a number, CDATA sections and declarations of entities. So it reads `<Filter>tmp/</Filter>` as a filter that
+//! selects all objects, and `<Days>1y</Days>` as one day.
 
 use http::HeaderMap;
 use s3s::crypto::{Checksum as _, Md5, Sha256};
@@ -14,6 +15,10 @@ use crate::{error, wire};
 
 /// Each element that holds others, with their names. The root has no name. All other elements hold text.
 type Grammar = &'static [(&'static str, &'static str)];
+
+/// The elements that hold a number.
+const NUMBERS: &str = "Days Years NoncurrentDays NewerNoncurrentVersions DaysAfterInitiation ObjectSizeGreaterThan \
+    ObjectSizeLessThan Size PartNumber MaxAgeSeconds";
 
 /// The supported elements of a call's document.
 fn grammar(call: &str) -> Grammar {
@@ -131,13 +136,7 @@ impl Expected {
         let (mut open, mut count) = (Vec::<(&[u8], Option<&str>)>::new(), 0);
         while let Some(start) = rest.iter().position(|byte| *byte == b'<') {
             let (text, markup) = rest.split_at(start);
-            if let Some((name, Some(children))) = open.last().filter(|_| !text.trim_ascii().is_empty()) {
-                let (name, children) = (shown(name), children.replace(' ', ", "));
-                return Err(s3_error!(
-                    MalformedXML,
-                    "the element {name} has text, but takes only {children}"
-                ));
-            }
+            open.last().map_or(Ok(()), |(name, children)| check_text(name, *children, text.trim_ascii()))?;
             let length =
                 length_of(markup).ok_or_else(|| s3_error!(MalformedXML, "the XML ends within a tag"))?;
             rest = &markup[length..];
@@ -156,6 +155,10 @@ impl Expected {
                 tag => {
                     let name = tag.split(|byte| b"/> \t\r\n".contains(byte)).next().unwrap_or_default();
                     let children = self.children(name, open.last())?;
+                    // Clients name the schema in the root, and the kind of a grantee with various prefixes.
+                    if !open.is_empty() && name != b"Grantee" {
+                        check_attributes(name, &tag[name.len()..])?;
+                    }
                     open.extend((!tag.ends_with(b"/>")).then_some((name, children)));
                     count += 1;
                 }
@@ -172,7 +175,7 @@ impl Expected {
     ) -> S3Result<Option<&'static str>> {
         let of = |name: &[u8]| self.grammar.iter().find(|row| row.0.as_bytes() == name).map(|row| row.1);
         let Some((parent, allowed)) = parent else { return Ok(of(b"")) };
-        let has_it = |names: &str| names.split(' ').any(|known| known.as_bytes() == name);
+        let has_it = |names: &str| is_among(name, names);
         if allowed.is_some_and(has_it) {
             Ok(of(name))
         } else if self.grammar.iter().any(|row| has_it(row.1)) {
@@ -180,6 +183,44 @@ impl Expected {
         } else {
             Err(s3_error!(NotImplemented, "the element {} is not supported", shown(name)))
         }
+    }
+}
+
+fn is_among(name: &[u8], names: &str) -> bool {
+    names.split(' ').any(|known| known.as_bytes() == name)
+}
+
+fn check_text(name: &[u8], children: Option<&str>, text: &[u8]) -> S3Result {
+    let is_number = || text.strip_prefix(b"-").unwrap_or(text).iter().all(u8::is_ascii_digit);
+    let taken = match children {
+        Some(children) if !text.is_empty() => children.replace(' ', ", "),
+        None if is_among(name, NUMBERS) && !is_number() => "digits".to_owned(),
+        _ => return Ok(()),
+    };
+    Err(s3_error!(
+        MalformedXML,
+        "the element {} has the text {}, but takes only {taken}",
+        shown(name),
+        shown(text)
+    ))
+}
+
+/// `rest` is the part of a tag behind its name.
+fn check_attributes(name: &[u8], mut rest: &[u8]) -> S3Result {
+    while let Some(start) = rest.iter().position(|byte| b"\"'".contains(byte)) {
+        let (attribute, value) = (rest[..start].trim_ascii(), &rest[start + 1..]);
+        if !attribute.starts_with(b"xmlns") {
+            let (name, attribute) = (shown(name), shown(attribute));
+            return Err(s3_error!(
+                MalformedXML,
+                "the element {name} takes no attribute, but has {attribute}"
+            ));
+        }
+        rest = value.splitn(2, |byte| *byte == rest[start]).nth(1).unwrap_or_default();
+    }
+    match rest.trim_ascii() {
+        b">" | b"/>" => Ok(()),
+        _ => Err(s3_error!(MalformedXML, "the tag of the element {} has further text", shown(name))),
     }
 }
 
@@ -225,9 +266,22 @@ mod tests {
     fn text_and_elements_that_s3s_would_skip_are_refused() {
         let expiry = "PutBucketLifecycleConfiguration";
         for (call, content, expected) in [
-            (expiry, "<Rule><Filter>tmp/</Filter></Rule>", "MalformedXML: the element Filter has text"),
-            (expiry, "<Rule><Filter><And><!-- a -->tmp/</And></Filter></Rule>", "the element And has text"),
-            (expiry, "<Rule><Filter/>tmp/</Rule>", "the element Rule has text"),
+            (
+                expiry,
+                "<Rule><Filter>tmp/</Filter></Rule>",
+                "MalformedXML: the element Filter has the text tmp/",
+            ),
+            (expiry, "<Rule><Filter Prefix='tmp/'/></Rule>", "Filter takes no attribute, but has Prefix="),
+            (expiry, "<Rule><Filter xmlns='\"' Prefix=\"tmp/\"/></Rule>", "Filter takes no attribute"),
+            (expiry, "<Rule><Filter tmp/></Rule>", "the element Filter has further text"),
+            (expiry, "<Rule><Expiration><Days>1y</Days></Expiration></Rule>", "Days has the text 1y"),
+            (expiry, "<Rule><Filter><ObjectSizeLessThan>5GB<", "takes only digits"),
+            (
+                expiry,
+                "<Rule><Filter><And><!-- a -->tmp/</And></Filter></Rule>",
+                "the element And has the text",
+            ),
+            (expiry, "<Rule><Filter/>tmp/</Rule>", "the element Rule has the text"),
             (
                 expiry,
                 "<Rule/><Prefix>tmp/</Prefix>",
@@ -241,13 +295,14 @@ mod tests {
                 "<Object><Key>a</Key></Object><VersionId>1</VersionId>",
                 "VersionId does not belong",
             ),
-            ("PutBucketVersioning", "Enabled", "the element Root has text"),
+            ("PutBucketVersioning", "Enabled", "the element Root has the text"),
             ("PutObjectLockConfiguration", "<Rule/><Days>1</Days>", "Days does not belong"),
         ] {
             let found = problem(call, content);
             assert!(found.as_ref().is_some_and(|text| text.contains(expected)), "{content}: {found:?}");
         }
-        let rule = "<Rule><Filter> <!-- it's <Tag> --> <Prefix>a > &lt;'b</Prefix></Filter><ID/></Rule>";
+        let rule =
+            "<Rule xmlns='a'><Filter > <!-- it's <Tag> --> <Prefix>a > &lt;'b</Prefix></Filter><ID /></Rule>";
         assert_eq!(problem(expiry, &rule.repeat(2)), None);
     }
 }

@@ -322,6 +322,9 @@ class ThreeNodes(OwnBuckets):
 
     def test_cors(self):
         rule = {"AllowedOrigins": ["https://*.test"], "AllowedMethods": ["GET"], "ExposeHeaders": ["ETag"]}
+        for void in ["https://a.test/", "https://a.test, https://b.test"]:
+            rules = {"CORSRules": [rule | {"AllowedOrigins": [void]}]}
+            self.refused("InvalidRequest", s3.put_bucket_cors, Bucket=self.bucket, CORSConfiguration=rules)
         s3.put_bucket_cors(Bucket=self.bucket, CORSConfiguration={"CORSRules": [rule]})
         for origin, method, status in [("https://a.test", "GET", 200), ("https://a.test", "PUT", 403), ("http://a.test", "GET", 403)]:
             asked = {"Origin": origin, "Access-Control-Request-Method": method}

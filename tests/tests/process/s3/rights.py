@@ -17,7 +17,7 @@ CALLS_RS = pathlib.Path(__file__).parents[4] / "services/s3/src/calls.rs"
 TOMORROW = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(1)
 KEY, UPLOAD, TAGS = {"Key": "a"}, {"Key": "a", "UploadId": None}, {"Tagging": {"TagSet": [{"Key": "a", "Value": "b"}]}}
 SOURCE = {"CopySource": "public-source/a"}
-NO_RIGHTS = json.dumps({"Statement": {"Effect": "Deny", "Principal": {"AWS": "nobody"}, "Action": "s3:*", "Resource": "*"}})
+NO_RIGHTS = json.dumps({"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::*/never"}})
 EXPIRY = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
 AES = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
 
