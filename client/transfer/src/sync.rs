@@ -109,7 +109,7 @@ pub async fn sync(
                 .await
                 .expect("a list does not panic");
             let page = page.map_err(unreadable)?;
-            stale.find(&target, monitor, page.as_deref()).await?;
+            stale.find(&target, page.as_deref()).await?;
             let Some(page) = page else { break };
             // The marker of the prefix itself has no name.
             let objects = stream::iter(page.into_iter().filter(|object| !object.name.is_empty()));
@@ -137,7 +137,7 @@ pub async fn sync(
                 meter.at(synced.copied_bytes, None);
             }
         }
-        synced.stale_count = stale.count;
+        synced.stale_count = stale.report(monitor);
         report_differences(monitor, &synced);
         match failed_count {
             0 => Ok(synced),
@@ -151,12 +151,6 @@ pub async fn sync(
 }
 
 fn report_differences(monitor: &Monitor, synced: &Synced) {
-    if synced.stale_count > 0 {
-        monitor.warn(format_args!(
-            "{} copies have no original at this source, and stay; remove them with xsan-cli object delete",
-            synced.stale_count
-        ));
-    }
     if synced.unlocked_count > 0 {
         monitor.warn(format_args!(
             "{} originals are locked; their copies have only the default retention of their bucket",
@@ -171,25 +165,44 @@ fn report_differences(monitor: &Monitor, synced: &Synced) {
     }
 }
 
-/// Finds the copies without an original. Both buckets list their keys in byte order.
+/// Finds the copies without an original. That needs a source that lists its keys in byte order.
 #[derive(Default)]
 struct Stale {
     /// The keys up to this one are compared.
     after: String,
     count: u64,
+    /// The first of these copies.
+    keys: Vec<String>,
+    is_unordered: bool,
 }
 
 impl Stale {
+    /// Names the copies after the whole listing, and returns their number.
+    fn report(self, monitor: &Monitor) -> u64 {
+        if self.is_unordered {
+            monitor.warn(format_args!(
+                "the source lists its keys in no order, so deletions there are not found"
+            ));
+            return 0;
+        }
+        self.keys
+            .iter()
+            .for_each(|key| monitor.warn(format_args!("object {key:?} has no original at this source")));
+        if self.count > 0 {
+            monitor.warn(format_args!(
+                "{} such copies stay; unless they come from another source, remove them with xsan-cli object delete",
+                self.count
+            ));
+        }
+        self.count
+    }
+
     /// Compares the keys up to the end of the source's next page. `None`: the source has no further page.
-    async fn find(
-        &mut self,
-        target: &Bucket,
-        monitor: &Monitor,
-        page: Option<&[Object]>,
-    ) -> Result<(), ObjectError> {
+    async fn find(&mut self, target: &Bucket, page: Option<&[Object]>) -> Result<(), ObjectError> {
         let originals = BTreeSet::from_iter(page.into_iter().flatten().map(|object| object.name.as_str()));
         let is_covered = |key: &str| page.is_none() || originals.last().is_some_and(|last| key <= *last);
-        'pages: loop {
+        self.is_unordered |= originals.first().is_some_and(|first| *first < self.after.as_str());
+        'pages: while !self.is_unordered {
             let listed = target.list("", &self.after, 1000).await?;
             for here in listed.objects {
                 if !is_covered(&here.key) {
@@ -198,9 +211,7 @@ impl Stale {
                 let is_copy = here.siblings.first().is_some_and(|value| value.client_id == CLIENT_ID);
                 if is_copy && !originals.contains(here.key.as_str()) {
                     self.count += 1;
-                    (self.count <= WARNINGS_MAX).then(|| {
-                        monitor.warn(format_args!("object {:?} is no longer at the source", here.key))
-                    });
+                    self.keys.extend((self.count <= WARNINGS_MAX).then(|| here.key.clone()));
                 }
                 self.after = here.key;
             }

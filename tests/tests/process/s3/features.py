@@ -161,6 +161,9 @@ class Features(OwnBuckets):
         self.assertEqual(taken, [(*event, "Bearer secret") for event in events])
         cli("webhook", "delete", "hook")
         configure(rule | {"Id": "edited"})
+        self.until(lambda: "the webhook hook, which does not exist" in try_cli("health").stdout, "health is silent")
+        starred = {"Key": {"FilterRules": [{"Name": "suffix", "Value": "*.jpg"}]}}
+        self.refused("InvalidArgument", lambda: configure(rule | {"Filter": starred}))
 
     def test_an_event_that_its_webhook_refuses_blocks_no_other(self):
         def answer(request):
@@ -222,8 +225,11 @@ class Features(OwnBuckets):
         pages = ["b", "", "df"]
         done = try_cli(*line)
         self.assertEqual((done.returncode, json.loads(done.stdout)["stale_count"]), (0, 4))
-        self.assertEqual(re.findall(r'(\w)\\?" is no longer at the source', done.stderr), list("aceg"))
+        self.assertEqual(re.findall(r'(\w)\\?" has no original', done.stderr), list("aceg"))
         self.assertEqual(s3.list_objects_v2(Bucket=self.bucket)["KeyCount"], 8)
+        pages = ["adg", "bcef"]
+        done = try_cli(*line)
+        self.assertEqual((json.loads(done.stdout)["stale_count"], "in no order" in done.stderr), (0, True))
 
     def test_sync_stores_no_wrong_answer(self):
         def answer(request):
