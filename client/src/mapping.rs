@@ -89,7 +89,7 @@ impl Initiator {
     ) -> Result<Mapped, MapError> {
         let can_authenticate = load_driver()?;
         let _no_disconnect = lock(File::lock_shared).await;
-        match self.find(client).await? {
+        match self.find_for(client, volume).await? {
             Some(known) => self.check_name(&known)?,
             None => self.add(client, can_authenticate).await?,
         }
@@ -239,6 +239,17 @@ impl Initiator {
             } else {
                 format!("no gateway is connected: {}", missing.join("; "))
             };
+            // Behind NAT, the nodes see another address than the one that `add` has found.
+            if !host.networks.is_empty() {
+                return Err(unusable(
+                    format!(
+                        "{problem}; NVMe host {} may connect only from {}",
+                        host.name,
+                        host.networks.join(", ")
+                    ),
+                    "if the nodes see another address, give it to xsan-cli nvme host add --replace --network; else see xsan-cli health and dmesg; a secure cluster must allow this host's network",
+                ));
+            }
             return Err(unusable(
                 problem,
                 "see xsan-cli health, dmesg here, and the logs of these nodes; a secure cluster must allow this host's network",

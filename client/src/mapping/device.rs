@@ -13,6 +13,7 @@ const DISKS: &str = "/sys/block";
 /// udev opens a device for a moment after each change.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 const EBUSY: i32 = 16;
+const ENODATA: i32 = 61;
 const O_EXCL: i32 = 0o200;
 
 /// The block device of the namespace with this UUID. Its single paths are hidden.
@@ -62,6 +63,14 @@ pub(super) fn release(device: &Path, is_forced: bool) -> Result<(), MapError> {
     match opened.and_then(|file| file.sync_all()) {
         Err(error) if error.raw_os_error() == Some(EBUSY) => Err(in_use(String::new())),
         Err(_) if is_forced => Ok(()),
+        // That is the status "write fault" of NVMe.
+        Err(error) if error.raw_os_error() == Some(ENODATA) => Err(unusable(
+            format!(
+                "{} cannot be flushed, because a power failure may have lost its writes",
+                device.display()
+            ),
+            "run xsan-cli volume unmap --force, map the volume again, and check its file systems",
+        )),
         Err(error) => Err(unusable(
             format!("{} cannot be flushed: {error}", device.display()),
             "see dmesg; xsan-cli volume unmap --force gives the unwritten data up",

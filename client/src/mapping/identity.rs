@@ -86,6 +86,27 @@ impl Initiator {
         Ok(self.choose(&client.list_nvme_hosts().await?).cloned())
     }
 
+    /// Like `find`. Fails if this machine has the volume as another host: one device would have two active paths.
+    pub(super) async fn find_for(
+        &self,
+        client: &ControlClient,
+        volume: &str,
+    ) -> Result<Option<NvmeHostStatus>, MapError> {
+        let hosts = client.list_nvme_hosts().await?;
+        let is_other = |one: &&NvmeHostStatus| {
+            record(one).name != self.name
+                && one.exports.iter().any(|export| export.volume == volume)
+                && !controllers(one).is_empty()
+        };
+        match hosts.iter().find(is_other) {
+            Some(other) => Err(unusable(
+                format!("this machine has it already, under the name {}", record(other).name),
+                "give that name with --host",
+            )),
+            None => Ok(self.choose(&hosts).cloned()),
+        }
+    }
+
     /// The host through which this machine has a volume. Fails if that host may be another machine.
     pub(super) async fn find_with(
         &self,

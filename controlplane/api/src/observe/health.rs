@@ -465,6 +465,10 @@ fn check_lost_writes(survey: &Survey, found: &mut Findings) {
         let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
         let failing = data.into_iter().flat_map(|data| &data.failing_volumes);
         for volume in failing.filter_map(|id| map.volumes.get(&VolumeId(*id))) {
+            // `nvme::findings` names that host.
+            if volume.exports().iter().any(|export| export.lost_in != 0 && export.node == node.id.0) {
+                continue;
+            }
             let message =
                 format!("a client of {} may have lost unflushed writes, and its flushes fail", node.name);
             found.add(Check::WritesLost, format!("volume {}", volume.name), message);

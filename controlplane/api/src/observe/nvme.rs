@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use xsan_protocol::health::Check;
-use xsan_protocol::ids::NodeId;
+use xsan_protocol::ids::{NodeId, VolumeId};
 
 use super::survey::Survey;
 
@@ -44,6 +44,14 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
             let message =
                 format!("it has connected from {}, and each can write", Vec::from_iter(rivals).join(", "));
             found.push((Check::NvmeTwins, object(), message));
+        }
+        // The next boot of a host that is off ends its marks.
+        let volumes = host.volumes.iter().filter_map(|id| state.map().volumes.get(&VolumeId(*id)));
+        for volume in volumes.filter(|_| host.active.is_some()) {
+            if volume.exports().iter().any(|export| export.host == host.id && export.lost_in != 0) {
+                let message = format!("{} may have lost unflushed writes, and its flushes fail", object());
+                found.push((Check::WritesLost, format!("volume {}", volume.name), message));
+            }
         }
         let former = host.former_portals(state.map());
         if !former.is_empty() && host.active.is_some() {

@@ -1,7 +1,8 @@
 //! The commands that bind a queue to a controller: connect and authentication.
 //!
 //! Invariants
-//! - A queue affects a controller only after its host is authenticated.
+//! - A queue joins a controller only after its host is authenticated.
+//! - An I/O queue is refused at its connect, or not at all. A refusal within its authentication can hang Linux for good.
 //! - A host learns the same from an unknown NQN as from a wrong network.
 
 use std::sync::Arc;
@@ -33,7 +34,7 @@ const PAGE_BYTES_MAX: usize = 128 * 1024;
 const TABLE_WAIT: Duration = Duration::from_secs(3);
 const TABLE_CHECKED: Duration = Duration::from_millis(10);
 /// The wait of a connect for an active path. That of a silent host or node has ended by then.
-const ACTIVE_WAIT: Duration = Duration::from_secs(12);
+pub(super) const ACTIVE_WAIT: Duration = Duration::from_secs(12);
 
 /// A queue from its connect on.
 pub(super) struct Joining {
@@ -63,8 +64,8 @@ impl Session {
             Err(status) => Err(status),
         };
         let kind = (command.opcode() == Command::FABRICS).then_some(command.fabrics_type());
-        let (mut page, mut denial, had_joined) = (Vec::new(), None, queue.controller.get().is_some());
-        let mut outcome = match (room, kind, queue.admin.get()) {
+        let (mut page, mut denial) = (Vec::new(), None);
+        let outcome = match (room, kind, queue.admin.get()) {
             (Err(status), ..) => Err(status),
             (_, Some(CONNECT), _) if self.joining.is_none() => {
                 self.connect(&command, data).await.map_err(|(status, reason)| {
@@ -84,11 +85,6 @@ impl Session {
             _ if self.joining.is_some() => Err(Status::AUTHENTICATION_REQUIRED),
             _ => Err(Status::OUT_OF_SEQUENCE),
         };
-        if let Some(controller) = queue.controller.get().filter(|_| !had_joined && queue.id.get() != 0)
-            && let Err((status, reason)) = self.make_ready(controller).await
-        {
-            (outcome, denial) = (Err(status), Some(format!("host {}: {reason}", controller.host_name)));
-        }
         queue.answer(command.id(), outcome, Data::Page(page, room.unwrap_or(0))).await;
         if let Some(reason) = denial {
             return Err(self.deny(reason));
@@ -112,7 +108,7 @@ impl Session {
         ))
     }
 
-    /// Offers a controller to the cluster, at its first I/O queue. Linux gives a new controller up if that queue is refused.
+    /// Offers an authenticated controller to the cluster, at its first I/O queue. Linux gives a new controller up if that queue is refused.
     async fn make_ready(&self, controller: &Controller) -> Result<(), Refused> {
         let (shared, path, table) = (&self.queue.shared, &controller.path, self.queue.shared.table());
         let Some(host) = table.host(controller.host).filter(|_| controller.ready_ns.get().is_none()) else {
@@ -156,7 +152,11 @@ impl Session {
         controller.is_held.store(false, SeqCst);
         // The host goes on to its other paths, and may write through them. So a later report must not claim a start.
         controller.is_new.fetch_and(shared.table().host(host.id).is_some_and(is_listed), SeqCst);
-        if has_multipath || may_answer() { Ok(()) } else { Err(single("this path is not active yet")) }
+        match controller.ended() {
+            Some((reason, _)) => Err((Status::BUSY, format!("its controller has ended: {reason}"))),
+            None if has_multipath || may_answer() => Ok(()),
+            None => Err(single("this path is not active yet")),
+        }
     }
 
     fn peer(&self) -> Peer {
@@ -248,6 +248,9 @@ impl Session {
         let result = u64::from(controller.id) | if exchange.is_some() { MUST_AUTHENTICATE } else { 0 };
         self.queue.id.set(connect.queue);
         self.queue.depth.set(connect.depth);
+        if connect.queue != 0 {
+            self.make_ready(&controller).await.map_err(|(status, reason)| refuse(status, &reason))?;
+        }
         self.joining = Some(Joining { controller, keep_alive_ms: connect.keep_alive_ms, exchange });
         if result & MUST_AUTHENTICATE == 0 {
             self.join().map_err(|reason| refuse(Status::OUT_OF_SEQUENCE, reason))?;

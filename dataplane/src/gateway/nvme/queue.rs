@@ -23,7 +23,7 @@ use xsan_formats::units::PAGE_SIZE;
 use super::Shared;
 use super::admin::Admin;
 use super::controller::{Controller, End};
-use super::fabrics::Joining;
+use super::fabrics::{ACTIVE_WAIT, Joining};
 use super::io::{Payload, Used};
 use super::wire::{self, Body, Command, Fatal, Format, Pdu, Status, Transfer};
 use crate::disk::buffers::BufferMut;
@@ -325,7 +325,10 @@ impl Queue {
         });
         let is_over = match self.controller.get() {
             _ if self.is_closed.get() => false,
-            None => is_stopping || age(self.opened_ns) >= self.shared.options.handshake_timeout,
+            None => {
+                let held = if self.id.get() == 0 { Duration::ZERO } else { ACTIVE_WAIT };
+                is_stopping || age(self.opened_ns) >= self.shared.options.handshake_timeout + held
+            }
             Some(controller) => {
                 if is_stopping || self.is_stalled(now_ns) {
                     self.end_controller(if is_stopping { End::Stopping } else { End::Stalled });

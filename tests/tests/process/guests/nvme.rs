@@ -155,6 +155,17 @@ fn a_host_without_multipath_has_one_device_that_outlasts_its_reconnects() {
         guest.wait_for_writes().unwrap();
     }
     guest.end_load().unwrap();
+
+    // The cluster knows the second path from before. Its refusal came within the authentication, and hung the kernel.
+    let (command, subsystem) = (added["command"].as_str().unwrap(), added["subsystem"].as_str().unwrap());
+    let (options, id) = (command.rsplit_once(" -q ").unwrap().1, &NQN[32..]);
+    for index in 0..3 {
+        guest.run("nvme disconnect-all").unwrap();
+        let address = gateway(&cluster, index).ip();
+        guest.wait(&format!("nvme connect -t tcp -a {address} -n {subsystem} -I {id} -q {options}")).unwrap();
+        guest.run(&format!("{command} -I {id}")).unwrap();
+        guest.wait("[ \"$(cat /sys/class/nvme/*/state)\" = live ]").unwrap();
+    }
 }
 
 #[test]

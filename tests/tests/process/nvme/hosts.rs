@@ -83,6 +83,7 @@ fn only_a_host_that_has_started_again_can_flush_after_a_power_failure_of_all_nod
         cluster.wait_healthy(SETTLE_DEADLINE).unwrap();
         // The operator adds a path to a further node, before the others have reconnected.
         let mut added = Controller::active(gateway(&cluster, 1), &host).unwrap();
+        cluster.wait_finding("WRITES_LOST", "volume vm: NVMe host web", true).unwrap();
         assert_eq!(probe_and_flush(&mut added, id), Some(status::WRITE_FAULT));
         let mut continued = Controller::connect(gateway(&cluster, 0), &old).unwrap();
         wait_for_paths(&cluster, 2);

@@ -98,6 +98,7 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
     guest
         .run("[ $(cat /sys/class/nvme/*/state | grep -c live) = 3 ] && echo nqn.new > /etc/nvme/hostnqn")
         .unwrap();
+    assert!(guest.try_run("xsan-cli volume map vm --host second").unwrap().1.contains("has it already"));
     guest.run("xsan-cli volume map vm && xsan-cli volume unmap vm | grep 'vm unmapped'").unwrap();
     guest.run(&format!("! ls /sys/class/nvme/*/subsysnqn && echo {NQN} > /etc/nvme/hostnqn")).unwrap();
     stage(&cluster, &mut guest);
