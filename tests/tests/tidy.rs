@@ -404,17 +404,24 @@ fn every_error_number_is_documented_with_a_remedy() {
     }
 }
 
+fn anchor_of(heading: &str) -> String {
+    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+    title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+}
+
 #[test]
 fn links_between_documents_are_valid() {
     let mut broken = Vec::new();
     for file in files(&[".md"]) {
         let directory = root().join(&file.name).parent().unwrap().to_owned();
         for link in file.text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let path = link.split('#').next().unwrap();
-            if path.is_empty() || path.contains("://") {
-                continue;
-            }
-            if !directory.join(path).exists() {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { root().join(&file.name) } else { directory.join(path) };
+            let has_anchor = || {
+                let text = std::fs::read_to_string(&target).unwrap_or_default();
+                text.lines().filter(|line| line.starts_with('#')).any(|line| anchor_of(line) == anchor)
+            };
+            if !(path.contains("://") || target.exists() && (anchor.is_empty() || has_anchor())) {
                 broken.push(format!("{}: {link}", file.name));
             }
         }
