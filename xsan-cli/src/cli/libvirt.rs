@@ -143,10 +143,10 @@ fn list(pools: &[(Volume, ListPoolReply)]) -> String {
         Text("POOL"),
         Text("VOLUME"),
         Number("FILES"),
-        Number("USED"),
+        Number("PROVISIONED"),
         Number("SIZE"),
         Number("LIMIT"),
-        Number("ALLOCATED"),
+        Number("USED"),
     ];
     let rows = pools.iter().map(|(parent, files)| {
         vec![

@@ -73,7 +73,7 @@ pub fn list(nodes: &[NodeStatus]) -> String {
         Text("ROLE"),
         Text("STATE"),
         Number("SIZE"),
-        Number("USED"),
+        Number("RAW USED"),
         Number("SAVED"),
         Text("ENCRYPTED"),
         Text("JOURNAL"),

@@ -64,8 +64,8 @@ pub fn nodes(nodes: &[NodeStatus]) -> String {
         Text("DOMAIN"),
         Number("PRIMARY"),
         Number("REPLICAS"),
-        Number("LEARNERS"),
-        Number("USED"),
+        Number("CATCHING UP"),
+        Number("RAW USED"),
         Number("CAPACITY"),
     ];
     columns.extend(has_keepers.then_some(Number("KEEPERS")));
@@ -108,10 +108,14 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
     lines.push((
         "Groups",
         format!(
-            "primary of {}, replica of {}, learner of {}{}",
+            "primary of {}, replica of {}{}{}",
             status.primary_groups,
             status.member_groups,
-            status.learner_groups,
+            if status.learner_groups == 0 {
+                String::new()
+            } else {
+                format!(", catching up in {}", status.learner_groups)
+            },
             keeper_of(status.keeper_groups)
         ),
     ));
@@ -178,7 +182,7 @@ fn stores(status: &NodeStatus) -> String {
         Text("CACHE"),
         Text("MEDIA"),
         Text("STATE"),
-        Number("USED"),
+        Number("RAW USED"),
         Number("CAPACITY"),
         Number("JOURNAL"),
         Number("WRITE P99 µs"),

@@ -115,9 +115,23 @@ pub async fn shards(config: &NodeConfig) -> Vec<Finding> {
 pub fn text(found: &Examination) -> String {
     let rows = found.findings.iter().map(|Finding { verdict, subject, message, remedy }| {
         let separator = if *verdict == Verdict::Ok { "" } else { "; " };
+        let message = if subject == "cores" { name_cores(message) } else { message.clone() };
         vec![verdict.word().to_owned(), subject.clone(), format!("{message}{separator}{remedy}")]
     });
     table(&[Text("VERDICT"), Text("SUBJECT"), Text("FINDING")], rows)
+}
+
+/// The data plane lists cores by their numbers, but `configured: 0` reads like a count.
+fn name_cores(message: &str) -> String {
+    let part = |part: &str| match part
+        .split_once(": ")
+        .filter(|(_, list)| list.starts_with(|c: char| c.is_ascii_digit()))
+    {
+        Some(("configured", list)) => format!("the node uses CPU {list}"),
+        Some(("proposed", list)) => format!("proposed: CPU {list}"),
+        _ => part.to_owned(),
+    };
+    Vec::from_iter(message.split("; ").map(part)).join("; ")
 }
 
 fn programs() -> Result<(), Finding> {
@@ -274,8 +288,9 @@ fn ports(config: &NodeConfig, shards: usize) -> Vec<Finding> {
     }
     if findings.is_empty() {
         let (nbd, meta) = (config.dataplane.nbd_port, config.metadata.port);
+        let data = if last == data { data.to_string() } else { format!("{data}-{last}") };
         let message = format!(
-            "free at {ip}; a firewall must let the other nodes reach TCP {control}, {meta}, {data}-{last} and {nbd}, and UDP {control}"
+            "free at {ip}; a firewall must let the other nodes reach TCP {control}, {meta}, {data} and {nbd}, and UDP {control}"
         );
         findings.push(Finding::ok("ports", message));
     }
@@ -291,6 +306,12 @@ mod tests {
         let is_ok = |release| kernel(release).verdict == Verdict::Ok;
         assert!(["4.18.0-553.el8_10.x86_64", "5.4.0-216-generic", "6.1", "10.0-rc1"].into_iter().all(is_ok));
         assert!(!["4.9.0", "3.10.0-1160.el7.x86_64"].into_iter().any(is_ok));
+    }
+
+    #[test]
+    fn the_number_of_a_core_does_not_read_like_a_count() {
+        assert_eq!(name_cores("configured: 0; proposed: 2,3"), "the node uses CPU 0; proposed: CPU 2,3");
+        assert_eq!(name_cores("configured: auto; proposed: none"), "configured: auto; proposed: none");
     }
 
     #[test]
