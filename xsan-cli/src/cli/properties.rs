@@ -130,6 +130,21 @@ pub fn volume_size(text: &str) -> Result<Size, VolumeSizeError> {
     }
 }
 
+/// The size that a volume gets, or that it gains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewSize {
+    To(Size),
+    By(Size),
+}
+
+/// Parses a size such as `200G`, or a growth such as `+10G`.
+pub fn new_size(text: &str) -> Result<NewSize, VolumeSizeError> {
+    match text.trim_start().strip_prefix('+') {
+        Some(growth) => volume_size(growth).map(NewSize::By),
+        None => volume_size(text).map(NewSize::To),
+    }
+}
+
 /// Reports a text that is not a valid number of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("is not a whole number, for example 5000, or the word off")]

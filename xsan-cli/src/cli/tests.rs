@@ -195,7 +195,7 @@ fn volumes_are_listed_and_described() {
         ]
     );
     assert!(volume::show::volumes(&[]).contains("xsan-cli volume create"));
-    let shown = volume::show::volume(&sample::volume_status(), &sample::map());
+    let shown = volume::show::volume(&sample::volume_status(), &sample::map(), 3);
     assert_eq!(
         lines(&shown),
         [
@@ -217,6 +217,15 @@ fn volumes_are_listed_and_described() {
             "            nbd://127.0.0.3:10809/vm-1",
         ]
     );
+}
+
+#[test]
+fn a_change_shows_one_address_and_the_parent_of_a_pool_none() {
+    let mut status = sample::volume_status();
+    let shown = volume::show::volume(&status, &sample::map(), 1);
+    assert!(shown.ends_with("Open at     nbd://127.0.0.1:10809/vm-1, or at any other node\n"), "{shown}");
+    status.volume.get_or_insert_default().libvirt_pool = "vms".into();
+    assert!(!volume::show::volume(&status, &sample::map(), 3).contains("nbd://"));
 }
 
 /// The volume was created, but a later request failed. The command reported a failure of the whole change.

@@ -12,7 +12,9 @@ use xsan_protocol::proto::{ResizeVolumeRequest, SeparateVolumeRequest, SetVolume
 use xsan_transfer::VolumeProperties;
 use xsan_transfer::diff::{ExportOptions, ImportOptions};
 
-use super::properties::{Access, LimitOptions, PropertyOptions, limits_change, volume_size};
+use super::properties::{
+    Access, LimitOptions, NewSize, PropertyOptions, limits_change, new_size, volume_size,
+};
 use super::schedule::ScheduleOptions;
 use super::{health, label};
 use crate::failure::{About, Failure};
@@ -65,14 +67,16 @@ pub enum VolumeCommand {
         name: VolumeName,
     },
     /// Change the size of a volume. To shrink it, use --allow-shrink while no client has it open
-    #[command(after_help = "Example:\n  xsan-cli volume resize vm-1 --size 200GB\n\n\
-        Clients that have the volume open see the new size when they connect again.")]
+    #[command(
+        after_help = "Examples:\n  xsan-cli volume resize vm-1 --size 200GB\n  xsan-cli volume resize vm-1 --size +10G\n\n\
+        Clients that have the volume open see the new size when they connect again."
+    )]
     Resize {
         #[command(flatten)]
         name: VolumeName,
-        /// New size, for example 200GB, 200GiB or 200G
-        #[arg(long, value_parser = volume_size, allow_hyphen_values = true)]
-        size: Size,
+        /// New size, for example 200GB, 200GiB or 200G. +10G adds to the present size, again in each run
+        #[arg(long, value_parser = new_size, allow_hyphen_values = true)]
+        size: NewSize,
         /// Allow a smaller size. All data beyond the new end is LOST.
         /// Its space is freed, and it reads as zeroes if the volume grows again
         #[arg(long)]
@@ -95,7 +99,7 @@ pub enum VolumeCommand {
         xsan-cli volume set vm-1 --policy gold\n  xsan-cli volume set vm-1 --access exclusive\n\n\
         Limits and durability change at once. If the policy asks for other replicas or devices,\n\
         the data moves there while clients use it. volume info shows where it moves.",
-        group(ArgGroup::new("any property").required(true).multiple(true).args(["policy", "access"]))
+        group(ArgGroup::new("any property").required(true).multiple(true).args(["policy", "access", "replica_count"]))
     )]
     Set {
         #[command(flatten)]
@@ -106,6 +110,9 @@ pub enum VolumeCommand {
         /// Which clients may open the volume
         #[arg(long, value_enum, ignore_case = true)]
         access: Option<Access>,
+        // No call changes the count alone. The option exists to name the way.
+        #[arg(long, hide = true)]
+        replica_count: Option<u8>,
         /// Also give the policy to all volumes that share data with the volume, such as clones
         #[arg(long, requires = "policy")]
         related: bool,
@@ -315,8 +322,16 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 show::volumes(&volumes)
             })
         }
-        VolumeCommand::Info { name } => describe(client, name.get(), as_json).await,
+        VolumeCommand::Info { name } => describe(client, name.get(), as_json, usize::MAX).await,
         VolumeCommand::Resize { name, size, allow_shrink, yes } => {
+            let (size, allow_shrink) = match size {
+                NewSize::To(size) => (size, allow_shrink),
+                // Another command may enlarge the volume meanwhile. This one must not cut that off.
+                NewSize::By(growth) => {
+                    let status = client.get_volume(name.get()).await.about("volume", name.get())?;
+                    (Size(status.volume.unwrap_or_default().size_bytes + growth.0), false)
+                }
+            };
             if allow_shrink {
                 questions::before_shrink(client, name.get(), size, yes).await?;
             }
@@ -337,6 +352,15 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 once_closed(|| client.rename_volume(&name, &new_name)).await.about("volume", &name)?;
             Ok(describe_changed(client, &volume, as_json, "renamed").await)
         }
+        VolumeCommand::Set { name, replica_count: Some(count), .. } => Err(Failure::Host {
+            code: xsan_protocol::error::Code::Unsupported,
+            object: format!("volume {}", name.get()),
+            message: "its replica count changes only with its policy".to_owned(),
+            remedy: format!(
+                "run xsan-cli policy create POLICY --replica-count {count}, then xsan-cli volume set {} --policy POLICY",
+                name.get()
+            ),
+        }),
         VolumeCommand::Set { name, policy: None, access, .. } => {
             let access = access.map_or(0, Access::number);
             let volume = once_closed(|| client.set_volume_access(name.get(), access))
@@ -358,7 +382,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             }
             Ok(describe_changed(client, &volume, as_json, "taken over").await)
         }
-        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run, schedule } => {
+        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run, schedule, .. } => {
             let name = name.get().to_owned();
             let request = SetVolumePolicyRequest { name, policy, dry_run, related, ..Default::default() };
             match dry_run {
@@ -425,11 +449,16 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
     }
 }
 
-/// Describes the current state of a volume.
-async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<String, Failure> {
+/// Describes the current state of a volume. The text has at most `addresses_max` addresses.
+async fn describe(
+    client: &ControlClient,
+    name: &str,
+    as_json: bool,
+    addresses_max: usize,
+) -> Result<String, Failure> {
     let volume = client.get_volume(name).await.about("volume", name)?;
     let map = client.get_map_of_nodes().await?;
-    Ok(if as_json { json(InfoView::of(&volume, &map)) } else { show::volume(&volume, &map) })
+    Ok(if as_json { json(InfoView::of(&volume, &map)) } else { show::volume(&volume, &map, addresses_max) })
 }
 
 /// Describes a volume after a change. `done` names the change.
@@ -438,7 +467,7 @@ async fn describe(client: &ControlClient, name: &str, as_json: bool) -> Result<S
 /// After an error, the user would repeat a change that has succeeded.
 pub async fn describe_changed(client: &ControlClient, volume: &Volume, as_json: bool, done: &str) -> String {
     let name = &volume.name;
-    let shown = describe(client, name, as_json).await.unwrap_or_else(|failure| {
+    let shown = describe(client, name, as_json, 1).await.unwrap_or_else(|failure| {
         note(format_args!("note: volume {name} is {done}, but its state cannot be shown: {failure}"));
         if as_json { json(InfoView::of_changed(volume)) } else { show::changed_volume(volume) }
     });

@@ -130,7 +130,7 @@ pub fn changed_volume(volume: &Volume) -> String {
     facts(&volume_facts(volume))
 }
 
-pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
+pub fn volume(status: &VolumeStatus, map: &ClusterMap, addresses_max: usize) -> String {
     let volume = with_marked_label(status);
     let mut lines = volume_facts(&volume);
     lines.insert(1, ("State", status.state.clone()));
@@ -190,7 +190,14 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap) -> String {
     if !status.uses.is_empty() {
         lines.push(("Used by", status.uses.join("; ")));
     }
-    for (index, address) in nbd_addresses(map, &volume.name).into_iter().enumerate() {
+    // The parent of a pool stores nothing, so no client needs its addresses.
+    let mut addresses = nbd_addresses(map, &volume.name);
+    addresses.retain(|_| volume.libvirt_pool.is_empty());
+    if addresses.len() > addresses_max {
+        addresses.truncate(addresses_max);
+        addresses[addresses_max - 1] += ", or at any other node";
+    }
+    for (index, address) in addresses.into_iter().enumerate() {
         lines.push((if index == 0 { "Open at" } else { "" }, address));
     }
     facts(&lines)
