@@ -21,10 +21,11 @@ const ARGUMENT_BYTES_MAX: usize = 4 * NAME_BYTES_MAX;
 const QUOTE_CHARS: usize = 32;
 
 /// Parses the command line of a tool, and checks the length of its names. Wrong usage ends the process.
-pub fn parse<Tool: Parser>() -> (Tool, Result<(), Failure>) {
+pub fn parse<Tool: Parser>() -> (Tool, ArgMatches, Result<(), Failure>) {
     let matches = Tool::command().get_matches();
     let tool = Tool::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    (tool, check_lengths(&matches))
+    let checked = check_lengths(&matches);
+    (tool, matches, checked)
 }
 
 fn check_lengths(matches: &ArgMatches) -> Result<(), Failure> {

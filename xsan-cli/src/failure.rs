@@ -20,6 +20,28 @@ pub mod transfer;
 const UNCERTAIN_REMEDY: &str =
     "check whether the change was made before you try again; without a quorum, it may still be made later";
 
+/// The words with which a node refuses to detach a volume that the guest does not have.
+pub const NO_DISK: &str = "it has no disk that is volume";
+/// Refusals whose released number also has other meanings, with the words that identify them.
+const KINDS_BY_WORDS: [(Code, &str, Kind); 6] = [
+    (Code::LibvirtFailed, "belongs to its disk", Kind::Exists),
+    (Code::LibvirtFailed, NO_DISK, Kind::Missing),
+    (Code::LibvirtFailed, "knows no such guest", Kind::Missing),
+    (Code::InvalidArgument, "there is no libvirt pool", Kind::Missing),
+    (Code::MirrorRefused, "this site has no point", Kind::Missing),
+    (Code::MirrorRefused, "it has no --", Kind::Missing),
+];
+
+/// The class of a failure, for scripts. Each has several numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Exists,
+    Missing,
+    Differs,
+    Other,
+}
+
 /// The output of a successful command, and its exit code.
 #[derive(Debug)]
 pub struct Shown {
@@ -68,6 +90,11 @@ pub enum Failure {
     },
     PoolNotFound {
         name: String,
+    },
+    /// The thing of a creation with `--if-absent` exists, but not as the options ask for it.
+    Differs {
+        object: String,
+        differences: Vec<String>,
     },
     /// The data of an object could not be read or written.
     Object(ObjectError),
@@ -168,6 +195,9 @@ impl fmt::Display for Failure {
             Self::Unusable { file, source } => write!(f, "{file}: {source}"),
             Self::Terminal { stream } => write!(f, "standard {stream} is a terminal"),
             Self::Object(error) => error.fmt(f),
+            Self::Differs { object, differences } => {
+                write!(f, "{object} exists already, but {}", differences.join("; "))
+            }
             Self::Line(why) => f.write_str(why),
             Self::NotUpgraded { what } => {
                 write!(f, "{what} works once the upgrade of the cluster is finished")
@@ -218,11 +248,23 @@ impl Failure {
             Self::Credentials(error) => error.code(),
             Self::CredentialsAtSocket | Self::Terminal { .. } => Code::InvalidArgument,
             Self::Secret { source, .. } if source.kind() == ErrorKind::AlreadyExists => Code::AlreadyExists,
+            Self::Differs { .. } => Code::AlreadyExists,
             Self::Secret { .. } => Code::FileUnusable,
             Self::NotUpgraded { .. } => Code::UpgradeUnfinished,
             Self::RemovalCancelled { .. } | Self::PolicyNotFound { .. } | Self::PoolNotFound { .. } => {
                 Code::NotFound
             }
+        }
+    }
+
+    pub fn kind(&self) -> Kind {
+        let (code, message) = (self.code(), self.to_string());
+        let by_words = KINDS_BY_WORDS.iter().find(|(own, words, _)| *own == code && message.contains(words));
+        match code.name() {
+            _ if matches!(self, Self::Differs { .. }) => Kind::Differs,
+            name if name.ends_with("Exists") || code == Code::NodeIdTaken => Kind::Exists,
+            name if name.ends_with("NotFound") => Kind::Missing,
+            _ => by_words.map_or(Kind::Other, |(.., kind)| *kind),
         }
     }
 
@@ -234,7 +276,7 @@ impl Failure {
     }
 
     /// Whether a change may have been made, or may still be in progress, with an unknown result.
-    fn is_uncertain(&self) -> bool {
+    pub fn is_uncertain(&self) -> bool {
         match self {
             Self::Cluster { source, .. } => source.is_uncertain(),
             Self::Object(error) => error.is_uncertain(),
@@ -256,6 +298,9 @@ impl Failure {
             Self::Terminal { .. } => "name a file, or use a pipe",
             Self::Output(_) => "free space where the output is written",
             Self::NotConfirmed => "answer y, or give --yes",
+            Self::Differs { .. } => {
+                "correct the options, or change or delete the existing one; nothing was changed"
+            }
             Self::NoTerminal => "give --yes",
             Self::Line(_) => "correct the line; help lists the commands and explains quotes",
             Self::RemovalCancelled { .. } => "to remove the node after all, run xsan-cli node remove again",
@@ -288,7 +333,9 @@ impl Failure {
         let (number, name) = number_and_name(self.code(), self.of_cluster());
         let object = match self {
             Self::Cluster { source: ClientError::Refused(refusal), .. } => refusal.object.clone(),
-            Self::Cluster { object, .. } | Self::Host { object, .. } => object.clone(),
+            Self::Cluster { object, .. } | Self::Host { object, .. } | Self::Differs { object, .. } => {
+                object.clone()
+            }
             Self::RemovalCancelled { node } | Self::RemovalUnobserved { node, .. } => format!("node {node}"),
             Self::PolicyNotFound { name } => format!("policy {name}"),
             Self::PoolNotFound { name } => format!("libvirt pool {name}"),
@@ -301,6 +348,7 @@ impl Failure {
         let error = json!({
             "number": number,
             "name": name,
+            "kind": self.kind(),
             "object": object,
             "message": self.to_string(),
             "remedy": self.remedy(),

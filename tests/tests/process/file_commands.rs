@@ -132,7 +132,8 @@ fn a_tree_keeps_its_names_modes_and_times(user: &User, mount: &Mount) {
     symlink("sub", tree.join("link")).unwrap();
     symlink("loop", tree.join("loop")).unwrap();
 
-    let totals = json!({ "file_count": 6, "directory_count": 3, "size_bytes": 3 * MIB + 12 });
+    let totals =
+        json!({ "file_count": 6, "directory_count": 3, "size_bytes": 3 * MIB + 12, "changed": true });
     assert_eq!(user.json("put -r tree home:/src"), totals);
     assert_same(&tree, &mount.path("src"));
     assert_eq!(user.json("du home:/src")["size_bytes"], totals["size_bytes"]);

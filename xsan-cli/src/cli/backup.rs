@@ -1,6 +1,6 @@
 //! `xsan-cli backup`: its arguments, and their calls of `xsan_transfer::backup`.
 
-mod schedule;
+pub mod schedule;
 pub mod show;
 
 use std::num::NonZero;

@@ -90,13 +90,13 @@ pub struct AddOptions {
     place: Place,
     /// Kind of the device [default: as the kernel reports it]
     #[arg(long = "type", value_enum, ignore_case = true)]
-    kind: Option<Kind>,
+    pub kind: Option<Kind>,
     /// Use of the device
     #[arg(long, value_enum, ignore_case = true, default_value = "capacity")]
-    role: Role,
+    pub role: Role,
     /// Number of stores, each of which one core serves [default: several for an NVMe, if the node has the cores]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(DEVICE_STORES_MAX)))]
-    stores: Option<u8>,
+    pub stores: Option<u8>,
     /// Also if the device is not empty. All data on it is LOST. A terminal shows the content, and asks
     #[arg(long)]
     force_format: bool,
@@ -116,7 +116,7 @@ pub enum Kind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Role {
+pub enum Role {
     /// It holds a store
     Capacity,
     /// It holds read caches, and the journals of stores that are added later

@@ -75,7 +75,7 @@ pub enum FileCommand {
         #[arg(required = true, value_name = "FS:PATH")]
         places: Vec<Place>,
         /// Create missing directories on the way, and accept a directory that exists
-        #[arg(long, short)]
+        #[arg(long, short, visible_alias = "if-absent")]
         parents: bool,
     },
     /// Rename or move files and directories within one file system

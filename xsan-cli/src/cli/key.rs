@@ -6,13 +6,16 @@ use std::{fs, io};
 
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 use xsan_client::ControlClient;
 use xsan_client::view::bucket::{KeyView, NewKeyView};
 use xsan_client::view::json;
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::{AccessKey, CreateKeyRequest};
 
-use super::{NoQuestion, secret};
+use super::change::compare;
+use super::secret;
 use crate::failure::{About, Failure};
 use crate::text::{Text, facts, table, time};
 
@@ -55,8 +58,6 @@ pub enum KeyCommand {
     Delete {
         /// Name of the key
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -94,6 +95,34 @@ fn read_policy(path: &Path) -> Result<String, Failure> {
     .map_err(|error| Failure::unusable(path.display(), error))
 }
 
+/// For `--if-absent`: how a key differs from these options. No reply has its secret, so that is not compared.
+pub async fn differences(
+    client: &ControlClient,
+    command: &KeyCommand,
+    present: &Value,
+) -> Result<Vec<String>, Failure> {
+    let (rights, id) = match command {
+        KeyCommand::Create { rights, .. } => (rights, &present["access_key"]),
+        KeyCommand::Import { rights, access_key, .. } => (rights, &json!(access_key)),
+        KeyCommand::List | KeyCommand::Delete { .. } => return Ok(Vec::new()),
+    };
+    let CreateKeyRequest { mut buckets, read_only, access_policy, .. } = rights.clone().request("")?;
+    if buckets.is_empty() {
+        // For a tenant, all buckets are those of its prefix. Only a refusal shows that the caller is one.
+        let pattern = present["buckets"][0].as_str().filter(|one| one.len() > 1 && one.ends_with('*'));
+        let is_tenant =
+            pattern.is_some() && client.list_users().await.is_err_and(|error| error.code() == Code::Denied);
+        buckets.push(pattern.filter(|_| is_tenant).unwrap_or("*").to_owned());
+    }
+    // The cluster keeps a policy without its white space.
+    let policy = serde_json::from_str::<Value>(access_policy.trim_start_matches('\u{feff}'));
+    let policy =
+        Some(policy.map_or(access_policy, |policy| policy.to_string())).filter(|text| !text.is_empty());
+    let asked =
+        json!({ "access_key": id, "buckets": buckets, "read_only": read_only, "access_policy": policy });
+    Ok(compare(present, &asked))
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> Result<String, Failure> {
     match command {
@@ -117,13 +146,9 @@ pub async fn run(client: &ControlClient, command: KeyCommand, as_json: bool) -> 
             let keys = client.list_keys().await?;
             Ok(if as_json { json(Vec::from_iter(keys.iter().map(KeyView::of))) } else { list(&keys) })
         }
-        KeyCommand::Delete { name, .. } => {
+        KeyCommand::Delete { name } => {
             client.delete_key(&name).await.about("key", &name)?;
-            Ok(if as_json {
-                json(serde_json::json!({ "deleted": name }))
-            } else {
-                format!("key {name} deleted")
-            })
+            Ok(if as_json { json(json!({ "deleted": name })) } else { format!("key {name} deleted") })
         }
     }
 }

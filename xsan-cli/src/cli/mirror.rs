@@ -17,9 +17,10 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::{
     CreateMirrorRequest, GetMirrorGuestRequest, MirrorSelection, MirrorSettingsChange, MirrorStatus,
-    NamePatterns,
+    NamePatterns, StoreKind,
 };
 
+use super::change::{compare, compare_given};
 use super::progress::Progress;
 use super::{require, values};
 use crate::failure::{About, Failure, Shown};
@@ -357,6 +358,41 @@ async fn require_level(client: &ControlClient, command: &MirrorCommand) -> Resul
         client.require_level(FeatureLevel::WHOLE_COPIES, &format!("mirror {name}")).await?;
     }
     Ok(())
+}
+
+/// For `--if-absent`: how a mirror differs from these options. It may have further members.
+pub fn differences(command: &MirrorCommand, present: &serde_json::Value) -> Vec<String> {
+    let MirrorCommand::Create { members, to, pace, .. } = command else { return Vec::new() };
+    let pace = MirrorSettingsChange::from(pace.clone());
+    let asked = serde_json::json!({
+        "peer": to, "every_ms": pace.every_ms, "late_after_ms": pace.late_after_ms, "all": members.all.then_some(true),
+    });
+    let mut found = compare_given(present, asked);
+    if let Some(rate) = pace.bytes_per_second {
+        found.extend(compare(
+            present,
+            &serde_json::json!({ "bytes_per_second": (rate != 0).then_some(rate) }),
+        ));
+    }
+    let own = MirrorSelection::from(members.clone());
+    let lists = [
+        ("members", "volume", &own.volumes),
+        ("members", StoreKind::Files.noun(), &own.file_systems),
+        ("members", StoreKind::Objects.noun(), &own.object_stores),
+        ("guests", "guest", &own.guests),
+        ("pools", "pool", &own.pools),
+        ("prefixes", "prefix", &members.prefixes),
+    ];
+    for (field, kind, names) in lists {
+        let has = |name: &str| {
+            let mut all = present[field].as_array().into_iter().flatten();
+            all.any(|one| {
+                one == name || one["name"] == name && one["kind"] == kind && one["has_left"] == false
+            })
+        };
+        found.extend(names.iter().filter(|name| !has(name)).map(|name| format!("it lacks {kind} {name}")));
+    }
+    found
 }
 
 /// Runs a command, and returns its output.

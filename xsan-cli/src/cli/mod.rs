@@ -7,14 +7,17 @@ use std::io::{self, BufRead, IsTerminal};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use xsan_client::ControlClient;
 use xsan_common::logging::output;
 
 mod audit;
 mod backup;
 mod bench;
 mod bucket;
+mod change;
 mod cluster;
 mod cold;
+mod conventions;
 mod device;
 mod discover;
 mod dry_run;
@@ -94,7 +97,8 @@ Words:
 
 /// Manages an XSAN storage cluster: its nodes, volumes, objects and file systems. Any node of the cluster answers.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "xsan-cli", version, after_help = EXAMPLES)]
+#[command(name = "xsan-cli", version, after_help = EXAMPLES, help_template = conventions::HELP)]
+#[command(mut_subcommands = conventions::apply)]
 pub struct Args {
     #[command(flatten)]
     pub connection: Connection,
@@ -285,25 +289,22 @@ pub enum Command {
     },
 }
 
-// Lets a delete that asks no question accept `--yes`, as the other deletes do.
-#[derive(Clone, Debug, clap::Args)]
-pub struct NoQuestion {
-    #[arg(long, short, hide = true)]
-    yes: bool,
-}
-
 /// Runs the command of this process's command line.
 pub fn main() -> ExitCode {
-    let (args, checked) = parse::<Args>();
+    let (args, matches, checked) = parse::<Args>();
     let as_json = args.connection.json;
     if let Command::Completion { shell } = args.command {
         return finish(Ok(completion::<Args>(shell, "xsan-cli").into()), as_json);
     }
-    finish(checked.and_then(|()| block_on(run(args))), as_json)
+    let work = async {
+        let (client, command) = (args.connection.client()?, args.command.clone());
+        change::run(&client, (&command, &matches), as_json, Box::pin(run(&client, args))).await
+    };
+    finish(checked.and_then(|()| block_on(work)), as_json)
 }
 
-async fn run(args: Args) -> Result<Shown, Failure> {
-    let (client, as_json) = (&args.connection.client()?, args.connection.json);
+async fn run(client: &ControlClient, args: Args) -> Result<Shown, Failure> {
+    let as_json = args.connection.json;
     let text = match args.command {
         Command::Init(options) => setup::run_init(options, as_json).await?,
         Command::Join(options) => setup::run_join(options, as_json).await?,

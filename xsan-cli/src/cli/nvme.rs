@@ -9,8 +9,10 @@ use xsan_client::view::nvme::{ConnectView, ExportView, HostView};
 use xsan_common::config::size::Size;
 use xsan_common::logging::output::note;
 use xsan_protocol::proto::{AddNvmeHostRequest, NvmeHostStatus};
+use xsan_trust::parse_network;
 
-use super::{NoQuestion, has_user, require, secret};
+use super::change::compare;
+use super::{has_user, require, secret};
 use crate::failure::{About, Failure};
 use crate::text::{Text, facts, table};
 
@@ -112,9 +114,35 @@ pub enum HostCommand {
     Delete {
         /// Name of the host
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
+}
+
+/// For `--if-absent`: how a host or export differs from these options. No difference shows a secret.
+pub fn differences(command: &NvmeCommand, present: &serde_json::Value) -> Result<Vec<String>, Failure> {
+    Ok(match command {
+        NvmeCommand::Export { volume, read_only, .. } => {
+            compare(present, &serde_json::json!({ "read_only": *read_only || volume.contains('@') }))
+        }
+        NvmeCommand::Host {
+            command: HostCommand::Add { nqn, networks, no_secret, mutual, secret_file, .. },
+        } => {
+            let normal =
+                |text: &String| parse_network(text).map_or_else(|| text.clone(), |one| one.to_string());
+            let networks = Vec::from_iter(networks.iter().map(normal));
+            let asked =
+                serde_json::json!({ "nqn": nqn.trim(), "networks": networks, "has_secret": !no_secret });
+            let secret = secret_file.as_deref().map(secret::read).transpose()?;
+            let mut found = compare(present, &asked);
+            found.extend(
+                secret.filter(|secret| present["secret"] != *secret).map(|_| "its secret differs".into()),
+            );
+            found.extend(
+                (present["controller_secret"].is_null() == *mutual).then(|| "--mutual differs".into()),
+            );
+            found
+        }
+        _ => Vec::new(),
+    })
 }
 
 /// Runs a command, and returns its output.
@@ -215,7 +243,7 @@ async fn run_host(client: &ControlClient, command: HostCommand, as_json: bool) -
                 }
             })
         }
-        HostCommand::Delete { name, .. } => {
+        HostCommand::Delete { name } => {
             client.delete_nvme_host(&name).await.about(HOST, &name)?;
             Ok(if as_json {
                 json(serde_json::json!({ "deleted": name }))

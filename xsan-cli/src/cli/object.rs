@@ -12,7 +12,6 @@ use xsan_client::view::object::{DeletedView, ObjectView, TransferView};
 use xsan_client::{ControlClient, GetOptions, ObjectClient, PutOptions};
 use xsan_common::logging::output::notes;
 
-use super::NoQuestion;
 use super::stdout::is_standard_output;
 use crate::failure::Failure;
 
@@ -87,8 +86,6 @@ pub enum ObjectCommand {
         /// In a bucket with the rule vector, delete only this version. May be repeated [default: all siblings]
         #[arg(long, value_name = "VERSION")]
         seen: Vec<Opaque>,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -168,7 +165,7 @@ pub async fn run(client: &ControlClient, command: ObjectCommand, as_json: bool) 
             let info = objects.bucket(&bucket).info(&key).await?;
             Ok(if as_json { json(ObjectView::of(&bucket, &info)) } else { show::info(&bucket, &info) })
         }
-        ObjectCommand::Delete { path: ObjectPath { bucket, key }, seen, .. } => {
+        ObjectCommand::Delete { path: ObjectPath { bucket, key }, seen } => {
             let left = objects.bucket(&bucket).delete(&key, &texts(seen)).await?;
             Ok(if as_json {
                 json(DeletedView::of(&bucket, &key, &left))

@@ -8,7 +8,6 @@ use xsan_client::view::json;
 use xsan_client::view::mirror::PeerView;
 use xsan_protocol::proto::{AddPeerRequest, ChangePeerRequest};
 
-use super::NoQuestion;
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, latency, table, time};
 
@@ -64,8 +63,6 @@ pub enum PeerCommand {
     Delete {
         /// Name of the peer
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -139,7 +136,7 @@ pub async fn run(client: &ControlClient, command: PeerCommand, as_json: bool) ->
             if as_json {
                 json(PeerView::of(&status))
             } else {
-                format!("peer {name} changed; volumes that have arrived keep their policy")
+                format!("peer {name} is set; volumes that have arrived keep their policy")
             }
         }
         PeerCommand::Revoke { name } => {
@@ -151,7 +148,7 @@ pub async fn run(client: &ControlClient, command: PeerCommand, as_json: bool) ->
                 }
             }
         }
-        PeerCommand::Delete { name, .. } => {
+        PeerCommand::Delete { name } => {
             client.delete_peer(&name).await.about("peer", &name)?;
             if as_json {
                 json(serde_json::json!({ "deleted": name }))

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use xsan_client::ControlClient;
-use xsan_client::view::json;
 use xsan_client::view::policy::{
     PlanView, PolicyView, compression, failure_domain, locality, media, priority,
 };
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::volume::durability;
+use xsan_client::view::{json, value};
 use xsan_common::config;
 use xsan_common::logging::output::note;
 use xsan_protocol::limits::REPLICAS_MAX;
@@ -19,6 +19,7 @@ use xsan_protocol::proto::{
     ErasureCode, ExpiringSnapshot, LimitsChange, Policy, PolicyChange, PolicyStatus, SnapshotRules,
 };
 
+use super::change::compare;
 use super::properties::{Durability, LimitOptions, limits_change};
 use super::schedule::{ScheduleOptions, with_snapshots};
 use super::values::{cold_after, erasure, snapshot_rules};
@@ -348,6 +349,14 @@ fn change(options: &PolicyOptions) -> Result<PolicyChange, Failure> {
         rate_burst: own.rate_burst.or(from_file.rate_burst),
     });
     Ok(change)
+}
+
+/// For `--if-absent`: the values that these options would change. The cluster knows how they combine.
+pub async fn differences(client: &ControlClient, options: &PolicyOptions) -> Result<Vec<String>, Failure> {
+    let plan = client.plan_policy_change(change(options)?).await.about("policy", options.name.get())?;
+    let before = plan.before.unwrap_or_default();
+    let after = PolicyStatus { policy: plan.after, ..before };
+    Ok(compare(&value(PolicyView::of(&before)), &value(PolicyView::of(&after))))
 }
 
 /// Changes a policy. Also returns the snapshots that its new schedule ends earlier than the old one.

@@ -12,7 +12,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::SetTenantQuotaRequest;
 
 use super::properties::{count_or_off, rate_or_off};
-use super::{NoQuestion, confirm, values};
+use super::{confirm, values};
 use crate::failure::{About, Failure};
 use crate::text::{Number, Text, table};
 
@@ -31,8 +31,6 @@ pub enum QuotaCommand {
     Delete {
         /// Prefix of the quota
         prefix: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -154,7 +152,7 @@ pub async fn run(client: &ControlClient, command: QuotaCommand, as_json: bool) -
             let views = Vec::from_iter(client.list_tenant_quotas().await?.iter().map(TenantQuotaView::of));
             if as_json { json(views) } else { list(&views) }
         }
-        QuotaCommand::Delete { prefix, .. } => {
+        QuotaCommand::Delete { prefix } => {
             client.delete_tenant_quota(&prefix).await.about("quota", &prefix)?;
             if as_json {
                 json(serde_json::json!({ "deleted": prefix }))

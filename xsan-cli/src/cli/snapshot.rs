@@ -2,11 +2,12 @@
 
 use clap::Subcommand;
 use serde_json::json;
-use xsan_client::view::json;
 use xsan_client::view::snapshot::SnapshotView;
+use xsan_client::view::{json, value};
 use xsan_client::{ControlClient, once_closed};
 use xsan_common::config::size::Size;
-use xsan_protocol::proto::SnapshotStatus;
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{ListSnapshotsRequest, SnapshotStatus};
 use xsan_transfer::backup::{Outcome, take_snapshots};
 
 use super::backup::{Patterns, with_failures};
@@ -33,6 +34,9 @@ pub enum SnapshotCommand {
         name: Option<String>,
         #[command(flatten)]
         patterns: Patterns,
+        /// Succeed without a change if they exist already. Fail if only some of one point in time exist
+        #[arg(long)]
+        if_absent: bool,
     },
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  xsan-cli snapshot list vm-1\n\n\
@@ -66,11 +70,8 @@ pub enum SnapshotCommand {
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool) -> Result<Shown, Failure> {
     let text = match command {
-        SnapshotCommand::Create { name: Some(name), patterns, .. } => {
-            let Outcome { done, unsaved } =
-                take_snapshots(client, &monitor(), &patterns.into(), &name).await?;
-            let text = (!done.is_empty()).then(|| if as_json { list_json(&done) } else { list(&done) });
-            return with_failures("snapshot", text, unsaved);
+        SnapshotCommand::Create { name: Some(name), patterns, if_absent, .. } => {
+            return create_selected(client, &name, patterns, if_absent, as_json).await;
         }
         SnapshotCommand::Create { names, .. } => {
             let snapshots = client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?;
@@ -98,6 +99,43 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
         }
     };
     Ok(text.into())
+}
+
+async fn create_selected(
+    client: &ControlClient,
+    name: &str,
+    patterns: Patterns,
+    if_absent: bool,
+    as_json: bool,
+) -> Result<Shown, Failure> {
+    let Outcome { done, unsaved } = take_snapshots(client, &monitor(), &patterns.into(), name).await?;
+    let (mut kept, mut failed) = (Vec::new(), Vec::new());
+    for set in unsaved {
+        let names = Vec::from_iter(set.sources.iter().map(|source| format!("{source}@{name}")));
+        let mut exists = if_absent && set.cause.code() == Code::AlreadyExists;
+        // One snapshot that exists refuses its whole set.
+        for name in names.iter().filter(|_| names.len() > 1) {
+            exists = exists && find(client, name).await?.is_some();
+        }
+        if exists { kept.extend(names) } else { failed.push(set) }
+    }
+    let text = if as_json {
+        let kept = kept.iter().map(|name| json!({ "name": name, "changed": false }));
+        json(Vec::from_iter(done.iter().map(|one| value(SnapshotView::of(one))).chain(kept)))
+    } else {
+        let kept = kept.iter().map(|name| format!("snapshot {name} exists already; nothing changed\n"));
+        (!done.is_empty()).then(|| list(&done)).into_iter().chain(kept).collect()
+    };
+    with_failures("snapshot", (done.len() + kept.len() > 0).then_some(text), failed)
+}
+
+/// Finds `VOLUME@SNAPSHOT`, without its sizes.
+pub async fn find(client: &ControlClient, name: &str) -> Result<Option<SnapshotStatus>, Failure> {
+    let Some((volume, own)) = name.split_once('@') else { return Ok(None) };
+    let (volume, name_prefix) = (volume.to_owned(), own.to_owned());
+    let request = ListSnapshotsRequest { volume, name_prefix, skips_sizes: true, ..Default::default() };
+    let all = client.find_snapshots(request).await.about("snapshot", name)?;
+    Ok(all.into_iter().find(|status| status.snapshot.as_ref().is_some_and(|one| one.name == name)))
 }
 
 fn list_json(snapshots: &[SnapshotStatus]) -> String {

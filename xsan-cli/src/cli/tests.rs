@@ -582,6 +582,12 @@ fn documented_commands_are_accepted() {
         "scrub start --deep --volume vm-1",
         "scrub status --json",
         "scrub stop",
+        "guest list",
+        "guest status web-7",
+        "volume show vm-1",
+        "mirror create web --vm web-1 --to site-b",
+        "policy delete gold --yes --if-present",
+        "volume resize vm-1 --size +10G",
         "health --json",
         "events --json",
     ] {
@@ -599,6 +605,8 @@ fn documented_commands_are_accepted() {
         "cluster set scrub-rate fast",
         "scrub start --group 1.17 --volume vm-1",
         "scrub start --group 1.x",
+        "volume create a --size +10G",
+        "peer add a TOKEN --replace --if-absent",
     ] {
         assert_eq!(parse(command).expect_err(command).exit_code(), 2, "{command}");
     }

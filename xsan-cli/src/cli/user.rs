@@ -10,6 +10,7 @@ use clap::{ArgGroup, Subcommand, ValueEnum};
 use xsan_client::view::json;
 use xsan_client::view::security::UserView;
 use xsan_client::{ControlClient, Credentials};
+use xsan_common::logging::output::note;
 use xsan_protocol::proto::{self, Rights, Role};
 use xsan_protocol::roster::UID_DEFAULT;
 use xsan_protocol::roster::prefixes_overlap;
@@ -97,15 +98,33 @@ impl UserRole {
     }
 }
 
+fn with_owner(rights: Rights, uid: Option<u32>, gid: &[u32]) -> Rights {
+    let uid = uid.unwrap_or(rights.uid);
+    let (gid, groups) = gid.split_first().map_or((uid, Vec::new()), |(own, rest)| (*own, rest.to_vec()));
+    Rights { uid, gid, groups, ..rights }
+}
+
+/// For `--if-absent`: how a user differs from these options. Warns if the file lacks its credentials.
+pub fn differences(command: &UserCommand, present: &serde_json::Value) -> Vec<String> {
+    let UserCommand::Create { name, role, prefix, uid, gid, out } = command else { return Vec::new() };
+    if !Credentials::read(out).is_ok_and(|credentials| credentials.user == *name) {
+        let out = out.display();
+        note(format_args!(
+            "warning: {out} has no credentials of {name}; xsan-cli user export makes further ones"
+        ));
+    }
+    let own = with_owner(role.rights(String::new()), *uid, gid);
+    let (role, prefix) = (own.role().name(), prefix.as_ref().filter(|prefix| !prefix.is_empty()));
+    let asked = serde_json::json!({ "role": role, "prefix": prefix, "uid": own.uid, "gid": own.gid, "groups": own.groups });
+    super::change::compare(present, &asked)
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) -> Result<String, Failure> {
     let show = |value, text| Ok(if as_json { json(value) } else { text });
     match command {
         UserCommand::Create { name, role, prefix, uid, gid, out } => {
-            let mut rights = role.rights(prefix.unwrap_or_default());
-            rights.uid = uid.unwrap_or(rights.uid);
-            (rights.gid, rights.groups) =
-                gid.split_first().map_or((rights.uid, Vec::new()), |(own, rest)| (*own, rest.to_vec()));
+            let rights = with_owner(role.rights(prefix.unwrap_or_default()), uid, &gid);
             check_writable(&out, |_| false)?;
             if !rights.prefix.is_empty() {
                 // The creation reports a failure better.

@@ -8,7 +8,7 @@ use xsan_client::view::bucket::WebhookView;
 use xsan_client::view::json;
 use xsan_protocol::proto::Webhook;
 
-use super::{NoQuestion, secret};
+use super::secret;
 use crate::failure::{About, Failure};
 use crate::text::{Text, table};
 
@@ -35,8 +35,6 @@ pub enum WebhookCommand {
     Delete {
         /// Name of the webhook
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -67,7 +65,7 @@ pub async fn run(client: &ControlClient, command: WebhookCommand, as_json: bool)
                 false => table(&[Text("WEBHOOK"), Text("URL"), Text("ARN")], views.into_iter().map(row)),
             })
         }
-        WebhookCommand::Delete { name, .. } => {
+        WebhookCommand::Delete { name } => {
             client.delete_webhook(&name).await.about("webhook", &name)?;
             Ok(if as_json {
                 json(serde_json::json!({ "deleted": name }))

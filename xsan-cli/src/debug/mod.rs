@@ -28,7 +28,7 @@ use crate::measure::{Sample, Subject};
 
 /// Runs the command of this process's command line.
 pub fn main() -> ExitCode {
-    let (args, checked) = parse::<Args>();
+    let (args, _, checked) = parse::<Args>();
     let as_json = args.connection.json;
     if let Command::Completion { shell } = args.command {
         return finish(Ok(completion::<Args>(shell, "xsan-debug").into()), as_json);

@@ -29,6 +29,20 @@ fn the_json_has_the_same_content_as_the_text() {
 }
 
 #[test]
+fn all_numbers_for_an_existing_or_missing_thing_have_one_kind() {
+    let kind = |number, message| {
+        let value: serde_json::Value =
+            serde_json::from_str(&refused(number, "", message, false).json()).expect("JSON");
+        value["error"]["kind"].clone()
+    };
+    let numbers = |wanted: &str| Vec::from_iter((1..1000).filter(|number| kind(*number, "") == wanted));
+    assert_eq!(numbers("exists"), [4, 101, 107, 305, 372]);
+    assert_eq!(numbers("missing"), [3, 106, 126, 213, 304, 350, 351, 355, 361, 370, 371, 380]);
+    assert_eq!(kind(326, "volume a belongs to its disk vdb already"), "exists");
+    assert_eq!(kind(326, "libvirtd does not answer"), "other");
+}
+
+#[test]
 fn refusal_timeout_and_unreachable_have_different_exit_codes() {
     let address = || "10.0.0.1".parse().expect("an address");
     let nobody = ClientError::Unreachable { addresses: vec![address()], reason: "connection refused".into() };

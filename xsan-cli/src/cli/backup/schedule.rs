@@ -14,9 +14,10 @@ use xsan_protocol::proto::{BackupPlan, ListBackupSchedulesReply};
 use xsan_transfer::backup;
 
 use super::{Periods, Place, Sources};
+use crate::cli::change::compare;
 use crate::cli::mirror::milliseconds;
 use crate::cli::transfer::{monitor, s3_settings};
-use crate::cli::{NoQuestion, values};
+use crate::cli::values;
 use crate::failure::{About, Failure, Shown};
 use crate::text::{Number, Text, age, interval, table};
 
@@ -47,8 +48,6 @@ pub enum ScheduleCommand {
     Delete {
         /// Name of the schedule
         name: String,
-        #[command(flatten)]
-        no_question: NoQuestion,
     },
 }
 
@@ -96,7 +95,10 @@ fn time_of_day(text: &str) -> Result<Duration, &'static str> {
     minutes.map(|minutes| Duration::from_secs(60 * minutes)).ok_or("write a time such as 02:30")
 }
 
-fn plan(given: CreateOptions) -> Result<BackupPlan, Failure> {
+async fn plan(client: &ControlClient, mut given: CreateOptions) -> Result<BackupPlan, Failure> {
+    for source in &mut given.sources.volumes {
+        *source = backup::find_source(client, &monitor(), source).await?;
+    }
     let (passphrase, s3) = (given.place.passphrase()?, s3_settings(given.place.endpoint));
     let repository = given.place.repository.to_string_lossy().into_owned();
     let late_after =
@@ -145,6 +147,38 @@ fn plan(given: CreateOptions) -> Result<BackupPlan, Failure> {
         secret_key: keys.secret_access_key,
         ..plan
     })
+}
+
+/// For `--if-absent`: how a schedule differs from these options.
+pub async fn differences(client: &ControlClient, command: &ScheduleCommand) -> Result<Vec<String>, Failure> {
+    let ScheduleCommand::Create(given) = command else { return Ok(Vec::new()) };
+    let asked = plan(client, (**given).clone()).await?;
+    let mut all = client.list_backup_schedules().await?.schedules.into_iter();
+    let present = all.find(|one| one.name() == asked.name).unwrap_or_default();
+    let own = present.plan.unwrap_or_default();
+    let fields = |plan: &BackupPlan, is_encrypted: bool| {
+        serde_json::json!({
+            "volumes": plan.volumes, "guests": plan.guests, "pools": plan.pools, "prefixes": plan.prefixes,
+            "all": plan.all, "repository": plan.repository, "node": plan.node, "every_ms": plan.every_ms,
+            "at_ms": plan.phase_ms, "late_after_ms": plan.late_after_ms, "chain_max": plan.chain_max,
+            "keep": plan.keep, "keep_daily": plan.keep_daily, "keep_weekly": plan.keep_weekly,
+            "keep_monthly": plan.keep_monthly, "endpoint": plan.endpoint, "region": plan.region,
+            "ca_bundle": plan.ca_bundle, "access_key": plan.access_key, "is_encrypted": is_encrypted,
+        })
+    };
+    let mut found =
+        compare(&fields(&own, present.is_encrypted), &fields(&asked, !asked.passphrase.is_empty()));
+    if found.is_empty() && (present.is_encrypted || !own.access_key.is_empty()) {
+        // No reply has the secrets. But the cluster accepts an equal plan without a change, and refuses any other.
+        let same = BackupPlan { secret_key: asked.secret_key, passphrase: asked.passphrase, ..own };
+        match client.set_backup_schedule(same, false).await {
+            Err(error) if error.code() == Code::AlreadyExists => {
+                found.push("its passphrase or secret key differs".into())
+            }
+            reply => drop(reply.about("backup schedule", &asked.name)?),
+        }
+    }
+    Ok(found)
 }
 
 fn list(reply: &ListBackupSchedulesReply, as_json: bool) -> String {
@@ -221,12 +255,9 @@ async fn run_now(client: &ControlClient, name: &str, as_json: bool) -> Result<Sh
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: ScheduleCommand, as_json: bool) -> Result<Shown, Failure> {
     Ok(Shown::from(match command {
-        ScheduleCommand::Create(mut given) => {
-            for source in &mut given.sources.volumes {
-                *source = backup::find_source(client, &monitor(), source).await?;
-            }
+        ScheduleCommand::Create(given) => {
             let (name, replaces) = (given.name.clone(), given.replace);
-            let plan = plan(*given)?;
+            let plan = plan(client, *given).await?;
             // A node of release 0.4.0 would ignore these options.
             if plan.needs_whole_copies() {
                 client.require_level(FeatureLevel::WHOLE_COPIES, &format!("backup schedule {name}")).await?;
@@ -241,7 +272,7 @@ pub async fn run(client: &ControlClient, command: ScheduleCommand, as_json: bool
         }
         ScheduleCommand::List => list(&client.list_backup_schedules().await?, as_json),
         ScheduleCommand::Run { name } => return run_now(client, &name, as_json).await,
-        ScheduleCommand::Delete { name, .. } => {
+        ScheduleCommand::Delete { name } => {
             client.delete_backup_schedule(&name).await.about("backup schedule", &name)?;
             if as_json {
                 json(serde_json::json!({ "deleted": name }))

@@ -10,6 +10,7 @@ use super::batch::{Batch, add};
 use super::local::Caller;
 use super::place::{Remote, last_name};
 use super::values::{Mode, Owner};
+use crate::cli::change::with_changed;
 use crate::cli::confirm;
 use crate::failure::Failure;
 
@@ -19,7 +20,7 @@ pub struct RemoveOptions {
     #[arg(long, short, short_alias = 'R')]
     recursive: bool,
     /// Ignore names that do not exist
-    #[arg(long, short)]
+    #[arg(long, short, visible_alias = "if-present")]
     force: bool,
     /// Do not ask for confirmation before all files of a file system are removed
     #[arg(long, short)]
@@ -27,14 +28,17 @@ pub struct RemoveOptions {
 }
 
 /// Changes the places one after another. With JSON, returns the list of the results.
+///
+/// `change` also returns whether it has changed anything.
 async fn each(
     places: Vec<Remote>,
     as_json: bool,
-    change: impl AsyncFn(&Remote) -> Result<(Remote, FileInfo), Failure>,
+    change: impl AsyncFn(&Remote) -> Result<(Remote, FileInfo, bool), Failure>,
 ) -> Result<String, Failure> {
     let (mut batch, mut views) = (Batch::new(as_json), Vec::new());
     for place in &places {
-        views.extend(batch.check(change(place).await).map(|(place, info)| place.view(&info)));
+        let done = batch.check(change(place).await);
+        views.extend(done.map(|(place, info, is_changed)| with_changed(place.view(&info), is_changed)));
         if batch.is_stopped {
             break;
         }
@@ -45,9 +49,20 @@ async fn each(
 pub async fn make_directories(places: Vec<Remote>, parents: bool, as_json: bool) -> Result<String, Failure> {
     let new = Caller::of_process().new_file(0o777);
     each(places, as_json, async |place| {
-        Ok((place.clone(), place.files.make_directory(&place.path, new, parents).await?))
+        let exists = parents && as_json && place.files.info(&place.path).await.is_ok();
+        Ok((place.clone(), place.files.make_directory(&place.path, new, parents).await?, !exists))
     })
     .await
+}
+
+async fn apply(
+    place: &Remote,
+    old: &FileInfo,
+    change: FileChange,
+) -> Result<(Remote, FileInfo, bool), Failure> {
+    let new = place.files.change(&place.path, change).await?;
+    let is_changed = (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid);
+    Ok((place.clone(), new, is_changed))
 }
 
 pub async fn set_mode(places: Vec<Remote>, mode: &Mode, as_json: bool) -> Result<String, Failure> {
@@ -56,7 +71,7 @@ pub async fn set_mode(places: Vec<Remote>, mode: &Mode, as_json: bool) -> Result
         let old = place.files.info(&place.path).await?;
         let permissions = Some(mode.apply(old.permissions(), old.is_directory(), umask));
         let change = FileChange { permissions, ..FileChange::default() };
-        Ok((place.clone(), place.files.change(&place.path, change).await?))
+        apply(place, &old, change).await
     })
     .await
 }
@@ -72,7 +87,7 @@ pub async fn set_owner(
         let is_privileged = !old.is_directory() && old.mode & 0o6000 != 0;
         let permissions = is_privileged.then_some(old.mode & 0o1777);
         let change = FileChange { uid, gid, permissions, ..FileChange::default() };
-        Ok((place.clone(), place.files.change(&place.path, change).await?))
+        apply(place, &old, change).await
     })
     .await
 }
@@ -96,7 +111,8 @@ pub async fn rename(sources: Vec<Remote>, target: Remote, as_json: bool) -> Resu
     each(sources, as_json, async |source| {
         let (info, to) = (source.files.link_info(&source.path).await?, destination(source));
         source.files.rename(&source.path, &to.path, true).await?;
-        Ok((to, info))
+        let is_changed = to.path != source.path;
+        Ok((to, info, is_changed))
     })
     .await
 }
@@ -118,10 +134,11 @@ pub async fn remove(places: Vec<Remote>, options: RemoveOptions, as_json: bool) 
             return Err(Failure::NotConfirmed);
         }
     }
+    let is_changed = !trees.is_empty();
     for tree in trees {
         remove_tree(&mut batch, tree).await;
     }
-    batch.finish().map(|totals| if as_json { json(totals) } else { String::new() })
+    batch.finish().map(|totals| if as_json { json(with_changed(totals, is_changed)) } else { String::new() })
 }
 
 /// Describes a place that the user has named, unless `rm` must refuse it.

@@ -165,16 +165,20 @@ pub async fn quota(
     files: Option<u64>,
     as_json: bool,
 ) -> Result<String, Failure> {
+    let limits = |view: QuotaView| (view.directory, view.bytes_max, view.files_max);
+    let old = place.files.quota(&place.path).await;
+    let before = old.as_ref().ok().map(|quota| limits(QuotaView::of(&place.file_system, quota)));
     let quota = match (bytes, files) {
-        (None, None) => place.files.quota(&place.path).await?,
+        (None, None) => old?,
         _ => place.files.set_counted_quota(&place.path, bytes, files).await?,
     };
+    let is_changed = before != Some(limits(QuotaView::of(&place.file_system, &quota)));
     if quota.is_counting && !as_json {
         xsan_common::logging::output::note("note: the quota is new, and its content is still being counted");
     }
     let view = QuotaView::of(&place.file_system, &quota);
     if as_json {
-        return Ok(json(view));
+        return Ok(json(crate::cli::change::with_changed(view, is_changed)));
     }
     let limit = |max: Option<String>| max.map_or_else(|| ", no limit".to_owned(), |max| format!(" of {max}"));
     Ok(facts(&[

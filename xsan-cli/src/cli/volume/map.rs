@@ -80,7 +80,9 @@ pub async fn unmap(
 ) -> Result<String, Failure> {
     let unmapped = Initiator::of_this_host(host.as_deref()).unmap(client, &name, force).await;
     Ok(match (as_json, unmapped.map_err(|error| failure(&name, error))?) {
-        (true, was_mapped) => json(serde_json::json!({ "volume": name, "was_mapped": was_mapped })),
+        (true, was_mapped) => {
+            json(serde_json::json!({ "volume": name, "was_mapped": was_mapped, "changed": was_mapped }))
+        }
         (false, true) => format!("volume {name} unmapped"),
         (false, false) => format!("volume {name} was not mapped on this host"),
     })
