@@ -152,6 +152,8 @@ mod resync;
 mod rooms;
 #[path = "process/s3.rs"]
 mod s3;
+#[path = "process/scripts.rs"]
+mod scripts;
 #[path = "process/scrub.rs"]
 mod scrub;
 #[path = "process/security.rs"]

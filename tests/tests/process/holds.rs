@@ -122,6 +122,16 @@ fn guests_share_backing_files_isos_and_snapshots() {
         json!(taken["snapshots"].as_array().unwrap().iter().map(|one| &one["name"]).collect::<Vec<_>>())
     };
     assert_eq!(take("a", "off"), json!(["xsan-pool/a@off", "xsan-pool/base@off"]));
+    for line in ["attach a data@a --if-absent", "snapshot a off --if-absent", "detach a data --if-present"] {
+        let repeated =
+            cluster.cli_json(&Vec::from_iter(["guest"].into_iter().chain(line.split(' ')))).unwrap();
+        assert_eq!((&repeated["changed"], &repeated["name"]), (&json!(false), &json!("a")), "{line}");
+    }
+    for (line, kind) in [("attach a data@a", "exists"), ("detach none data --if-present", "missing")] {
+        let refusal =
+            cluster.cli(&Vec::from_iter(["--json", "vm"].into_iter().chain(line.split(' ')))).unwrap();
+        assert!(refusal.stderr.contains(&format!(r#""kind": "{kind}""#)), "{refusal:?}");
+    }
     for guest in ["a", "b"] {
         libvirt.virsh(&["start", "--paused", guest]).unwrap();
     }

@@ -92,6 +92,16 @@ fn volumes_are_mirrored_fail_over_and_return() {
     let (mut data, log) = (a.fill(0, "db-data", 48 * MIB, 1).unwrap(), a.fill(0, "db-log", MIB, 2).unwrap());
     refused(a, "mirror create db db-data --to elsewhere", Code::NotFound, "elsewhere");
     ok(a, "mirror create db db-data db-log --to site-b --every 1h --rate 50MiB");
+    for line in [
+        "mirror create db db-data --to site-b --every 1h --rate 50MiB --if-absent",
+        "mirror add db db-log --if-absent",
+        "mirror set db --every 1h",
+        "mirror remove db none --if-present",
+        "mirror forget db none --yes --if-present",
+    ] {
+        assert!(a.run(line).unwrap().contains("nothing changed"), "{line}");
+    }
+    refused(a, "mirror create db other --to site-b --if-absent", Code::AlreadyExists, "lacks volume other");
     let (first, old) = (sites.sync(0, "db").unwrap(), data.clone());
     assert_has(b, &format!("db-data@{}", name(&first)), &data);
     assert!(!accepts_clients(b, "db-data"));
