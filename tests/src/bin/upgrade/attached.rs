@@ -10,6 +10,7 @@ use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::guests::host::Host;
 use xsan_tests::load::files::{FileCrowd, Mount};
 use xsan_tests::load::nvme::{Controller, Identity, gateway, status, status_of};
+use xsan_tests::support::wait::{Look, until};
 
 use crate::{DOWNGRADED, NODES, Release, SEED, Upgrade};
 
@@ -38,10 +39,14 @@ fn lose_writes(options: NodeOptions) -> Result<()> {
         cluster.node_mut(index).start_after_boot()?;
     }
     cluster.wait_healthy(RESYNC_DEADLINE)?;
-    for (reconnects, expected) in [(true, Some(status::WRITE_FAULT)), (false, None)] {
+    for (reconnects, expected) in [(true, status::WRITE_FAULT), (false, 0)] {
+        until("the end of all paths", RESYNC_DEADLINE, || {
+            let shown = cluster.cli_json(&["nvme", "host", "show", "web"])?;
+            Ok(if shown["active"].is_string() { Look::NotYet(shown.to_string()) } else { Look::Done(()) })
+        })?;
         let mut path = Controller::active(gateway(&cluster, 0), &Identity { reconnects, ..host.clone() })?;
         let found = status_of(path.io.read(id, 0, 4096).and_then(|_| path.io.flush(id)));
-        ensure!(found == expected, "a flush has the status {found:?} in place of {expected:?}");
+        ensure!(found == Some(expected), "a flush has the status {found:?} in place of {expected:?}");
     }
     cluster.stop()
 }
