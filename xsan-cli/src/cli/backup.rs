@@ -174,7 +174,7 @@ pub struct CreateOptions {
     /// and the last point from before a loss of data
     #[arg(long, requires = "keep")]
     adopt: bool,
-    /// Begin a further repository, or use one that this cluster does not know. Give it once, and not in a schedule
+    /// Begin a further repository, or use one that this cluster does not know. Give it once, and not in a script that repeats
     #[arg(long)]
     new_repository: bool,
     /// Change nothing. Only show what would be copied, and which points and snapshots would be deleted

@@ -133,7 +133,7 @@ pub struct PolicyOptions {
     /// Keep the data only on encrypted stores; --encrypted=false ends that
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
     pub encrypted: Option<bool>,
-    /// Share of each volume while a device is the limit
+    /// Share of its volumes, together with all others of that priority, while a device is the limit
     #[arg(long, value_enum, ignore_case = true)]
     pub priority: Option<Priority>,
     /// Snapshots of each volume: periods with the number to keep, such as 1h:24,1d:7, or off

@@ -41,7 +41,7 @@ pub struct PropertyOptions {
     /// Point at which a write counts as complete [default: that of the policy, or on-flush]
     #[arg(long, value_enum, ignore_case = true)]
     pub durability: Option<Durability>,
-    /// Which clients may open the volume [default: any]
+    /// Which clients may open the volume [default: any; a restore keeps the saved value]
     #[arg(long, value_enum, ignore_case = true)]
     pub access: Option<Access>,
 }

@@ -19,7 +19,7 @@ use crate::text::{Number, Text, join, size_if_known, some_of, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Take snapshots. All of them show the same point in time, also those of different volumes
+    /// Take snapshots. Those that you list show the same point in time, also for different volumes
     #[command(after_help = "Examples:\n  xsan-cli snapshot create vm-1@before-upgrade\n  \
         xsan-cli snapshot create db-data@monday db-log@monday\n  \
         xsan-cli snapshot create --pool vms --name monday\n\n\
