@@ -247,7 +247,7 @@ impl Initiator {
                         host.name,
                         host.networks.join(", ")
                     ),
-                    "if the nodes see another address, give it to xsan-cli nvme host add --replace --network; else see xsan-cli health and dmesg; a secure cluster must allow this host's network",
+                    "if the nodes see another address, give it to xsan-cli nvme host add --replace --no-secret --network; else see xsan-cli health and dmesg; a secure cluster must allow this host's network",
                 ));
             }
             return Err(unusable(

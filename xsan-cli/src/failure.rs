@@ -23,7 +23,8 @@ const UNCERTAIN_REMEDY: &str =
 /// The words with which a node refuses to detach a volume that the guest does not have.
 pub const NO_DISK: &str = "it has no disk that is volume";
 /// Refusals whose released number also has other meanings, with the words that identify them.
-const KINDS_BY_WORDS: [(Code, &str, Kind); 6] = [
+const KINDS_BY_WORDS: [(Code, &str, Kind); 7] = [
+    (Code::InvalidArgument, "the node has this device already", Kind::Exists),
     (Code::LibvirtFailed, "belongs to its disk", Kind::Exists),
     (Code::LibvirtFailed, NO_DISK, Kind::Missing),
     (Code::LibvirtFailed, "knows no such guest", Kind::Missing),

@@ -22,13 +22,15 @@ impl ControlClient {
         self.map(proto::GetMapRequest { skips_snapshots: true, ..Default::default() }).await
     }
 
+    /// Like `get_map_of_nodes`, once the node that answers has all changes so far. It needs a leader.
+    pub async fn get_current_nodes(&self) -> Result<proto::ClusterMap, ClientError> {
+        self.map(proto::GetMapRequest { only_nodes: true, is_current: true, skips_snapshots: false }).await
+    }
+
     /// Returns a node whose host may have booted since the nodes were as `before`. It needs a leader.
     pub async fn booted_since(&self, before: &[proto::Node]) -> Result<Option<String>, ClientError> {
         // A node that has just booted itself still has the map from before the power failure.
-        let now = self
-            .map(proto::GetMapRequest { only_nodes: true, is_current: true, skips_snapshots: false })
-            .await?;
-        Ok(crate::booted_node(before, &now.nodes))
+        Ok(crate::booted_node(before, &self.get_current_nodes().await?.nodes))
     }
 
     async fn map(&self, request: proto::GetMapRequest) -> Result<proto::ClusterMap, ClientError> {

@@ -23,7 +23,7 @@ snapshot create --prefix web- --name all --if-absent
 volume clone web-1@base copy --if-absent
 volume resize copy --size 16MiB
 bucket create web-photos --if-absent
-bucket set web-photos --quota 1GiB --public-read
+bucket set web-photos --quota 1GiB
 fs create home --if-absent
 fs create scratch --if-absent
 policy create plain --replica-count 1 --if-absent
@@ -141,6 +141,11 @@ fn the_second_run_of_a_script_changes_nothing_and_says_so() -> Result<()> {
     }
     ensure!(secrets()? == first, "a secret was replaced");
     ensure!(check(&cluster, "volume resize copy --size +1M", true)?["size_bytes"] == 17 << 20);
+    // The node lists the device under the path of its first addition.
+    fs::File::create(file("disk"))?.set_len(256 << 20)?;
+    std::os::unix::fs::symlink(file("disk"), file("link"))?;
+    check(&cluster, "device add node-001 DIR/disk --if-absent", true)?;
+    check_unchanged(&cluster, "device add node-001 DIR/link --if-absent")?;
     check(&cluster, "object put web-photos/a DIR/other", true)?;
     for line in [
         "mkdir home:/a --if-absent",

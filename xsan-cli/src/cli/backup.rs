@@ -320,7 +320,19 @@ async fn delete(given: DeleteOptions, as_json: bool) -> Result<String, Failure> 
     // A point that was made since the question stays, and so does its base.
     let points = Some(doomed.into_iter().map(|point| point.id).collect());
     let options = backup::DeleteOptions { points, with_later: false, is_dry: false, ..options };
-    Ok(show::deleted(&backup::delete(&monitor(), options).await?, false, as_json))
+    let deleted = backup::delete(&monitor(), options).await.map_err(|error| match error {
+        // `--if-present` must not take this for the absence of all points.
+        xsan_transfer::TransferError::Repository {
+            source: backup::RepositoryError::NoPoint { .. }, ..
+        } => Failure::Host {
+            code: error.code(),
+            object: format!("backups of {}", given.source),
+            message: error.to_string(),
+            remedy: "another program has deleted that point meanwhile; run the command again".to_owned(),
+        },
+        error => error.into(),
+    })?;
+    Ok(show::deleted(&deleted, false, as_json))
 }
 
 async fn list(selection: Selection, verifies: bool, as_json: bool) -> Result<Shown, Failure> {

@@ -257,7 +257,7 @@ fn synced_text(synced: Synced, is_dry_run: bool) -> String {
     let verb = if is_dry_run { "would be copied" } else { "copied" };
     let kept = [
         (synced.newer_count, "because they are newer here"),
-        (synced.stale_count, "although the source no longer has them"),
+        (synced.stale_count, "although this source has no originals of them"),
     ];
     let kept =
         kept.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!(", {count} kept {why}"));

@@ -5,7 +5,7 @@
 //! Invariants
 //! - `changed` is false only if the state is known to be the same. In doubt, it is true.
 //! - `--if-absent` never changes a thing that exists, so it replaces no secret.
-//! - A deletion is always sent. Only a node with a leader can refuse it, so an old state never hides a thing.
+//! - Both options need a leader, so the old state of a node that is cut off never shows or hides a thing.
 
 use std::time::Duration;
 
@@ -181,11 +181,15 @@ fn with_field(shown: Shown, field: &str, value: impl Fn(&Value) -> Option<Value>
 
 impl Change<'_> {
     async fn run(
-        &self,
+        &mut self,
         command: &Command,
         work: impl Future<Output = Result<Shown, Failure>>,
     ) -> Result<Shown, Failure> {
         let if_absent = self.has("if_absent");
+        // A repository needs no cluster.
+        if if_absent || self.has("if_present") && self.thing != Thing::Points {
+            self.client.get_current_nodes().await?;
+        }
         if if_absent && let Some(shown) = self.existing(command).await? {
             return Ok(shown);
         }
@@ -196,8 +200,9 @@ impl Change<'_> {
             Ok(shown) => shown,
             // An attempt without an answer may have made the change.
             Err(failure) if failure.is_uncertain() => return Err(failure),
-            // Another script may have been faster.
+            // Another script may have been faster, or the node lists a device under another path.
             Err(failure) if if_absent && failure.kind() == Kind::Exists => {
+                self.take_listed_path(&failure).await?;
                 return self.existing(command).await?.ok_or(failure);
             }
             Err(failure) if self.has("if_present") && self.is_absent(&failure).await => {

@@ -128,6 +128,19 @@ impl Change<'_> {
         }
     }
 
+    /// A node lists a device under its stable name, which its refusal shows.
+    pub(super) async fn take_listed_path(&mut self, failure: &Failure) -> Result<(), Failure> {
+        if let (Thing::Device, [path, node]) = (self.thing, &mut self.names[..]) {
+            let (node, message) = (self.client.get_node(node).await?, failure.to_string());
+            let listed =
+                DeviceView::of(&node).filter_map(|view| value(view)["device"].as_str().map(str::to_owned));
+            if let Some(listed) = listed.filter(|one| message.contains(one)).max_by_key(String::len) {
+                *path = listed;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether a deletion has failed because its own thing is missing.
     pub(super) async fn is_absent(&self, failure: &Failure) -> bool {
         let is_snapshot = self.names.first().is_some_and(|name| name.contains('@'));
@@ -184,8 +197,11 @@ impl Change<'_> {
                     let usage = ObjectClient::new(client).bucket(name).usage().await?;
                     rules = Some((usage.quota_bytes, usage.is_public, usage.has_access_policy));
                 }
-                // No reply says whether the ACLs of its objects are blocked.
-                Some(State::new(&view, (&view.policy, rules)).hidden_if(self.has("private")))
+                // No reply says which objects are public, or whether their ACLs are blocked.
+                Some(
+                    State::new(&view, (&view.policy, rules))
+                        .hidden_if(self.has("private") || self.has("public_read")),
+                )
             }
             Thing::FileSystem => {
                 let store = client.get_file_system(name).await?;
@@ -269,14 +285,18 @@ impl Change<'_> {
                 let node = client.get_node(name).await?;
                 Some(State::new((), (node.maintenance, node.leaving, node.lost, node.voting)))
             }
+            // The command may name its device by another path than the node.
+            Thing::Device if self.verb == Verb::Release => {
+                let node = client.get_node(second).await?;
+                let stores = Vec::from_iter(node.stores.iter().map(|store| (&store.device, store.leaving)));
+                Some(State::new((), (stores, DeviceView::of(&node).count())))
+            }
             Thing::Device => {
                 let node = client.get_node(second).await?;
                 let is_leaving = node.stores.iter().any(|store| store.device == name && store.leaving);
                 let found = DeviceView::of(&node).map(value).find(|view| view["device"] == name);
                 // `device add` cancels a removal.
-                found
-                    .filter(|_| !is_leaving || self.verb != Verb::Create)
-                    .map(|view| State::new(view, is_leaving))
+                found.filter(|_| !is_leaving).map(|view| State::new(view, ()))
             }
             Thing::Pool => {
                 let pool = client.list_pool(name, "").await?;
