@@ -64,6 +64,10 @@ fn a_start_that_is_reported_after_a_loss_gets_no_flush() {
     let mut active = Controller::active(gateway(&cluster, 1), &further).unwrap();
     (0..3).for_each(|block| active.io.write(id, block << 22, &[1; PAGE]).unwrap());
     lose_power(&mut cluster, &[1, 2]);
+    wait_until("the end of the other path", || {
+        let shown = cluster.cli_at(1, &["nvme", "host", "show", "web"]);
+        shown.is_ok_and(|shown| shown.stdout.contains("not connected"))
+    });
     paused.resume();
     if late.wait_active().is_err() {
         late = Controller::active(gateway(&cluster, 0), &further).unwrap();
@@ -210,6 +214,7 @@ fn a_host_gets_no_path_and_no_namespace_that_it_cannot_use_yet() {
     let single = Identity { lacks_multipath: true, ..host.clone() };
     let moved = Controller::active(gateway(&cluster, 1), &single).unwrap();
     assert_eq!(refusal(&cluster, 0, &Identity { reconnects: true, ..single }), Some(status::BUSY));
+    wait_until("its refusal at once", || cluster.node(0).log_text().unwrap().contains("a path already"));
     drop(moved);
     wait_for_paths(&cluster, 0);
 
