@@ -7,8 +7,9 @@ use xsan_protocol::proto::ClusterStatusReply;
 use xsan_tests::cluster::node::Security;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::support::browser::Browser;
+use xsan_tests::support::tools::run;
 
-use super::{ask, link, photograph, start};
+use super::{link, photograph, start};
 
 pub(super) const DIALOG: &str = "dialog[open]";
 /// A script in it must never run.
@@ -113,7 +114,10 @@ fn share_an_object(browser: &Browser, cluster: &Cluster) {
     assert_eq!(browser.downloaded(FILE).unwrap(), OBJECT);
     prepare(browser, &format!("Share: pages/{FILE}"), &[]);
     confirm(browser, "The link is created");
-    assert_eq!(ask(&browser.text("dialog code").unwrap(), None, None), (200, OBJECT.to_owned()));
+    // The link names the bucket's domain, which no DNS knows.
+    let (url, node) = (browser.text("dialog code").unwrap(), format!("::{}:", cluster.node(0).control.ip()));
+    let options = ["--silent", "--fail", "--insecure", "--noproxy", "*", "--connect-to", &node, &url];
+    assert_eq!(run("curl", options).unwrap().stdout, OBJECT);
     browser.click("Close").unwrap();
     photograph(browser, cluster.directory(), "bucket");
 }
