@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - A queue joins a controller only after its host is authenticated.
-//! - An I/O queue is refused at its connect, or not at all. A refusal within its authentication can hang Linux for good.
+//! - An I/O queue is refused at its connect, or not at all. A refusal within its authentication hangs Linux for minutes.
 //! - A host learns the same from an unknown NQN as from a wrong network.
 
 use std::sync::Arc;
