@@ -223,7 +223,7 @@ fn volumes_are_listed_and_described() {
 fn a_change_shows_one_address_and_the_parent_of_a_pool_none() {
     let mut status = sample::volume_status();
     let shown = volume::show::volume(&status, &sample::map(), 1);
-    assert!(shown.ends_with("Open at     nbd://127.0.0.1:10809/vm-1, or at any other node\n"), "{shown}");
+    assert!(shown.ends_with("Open at     nbd://127.0.0.1:10809/vm-1 (or at any other node)\n"), "{shown}");
     status.volume.get_or_insert_default().libvirt_pool = "vms".into();
     assert!(!volume::show::volume(&status, &sample::map(), 3).contains("nbd://"));
 }

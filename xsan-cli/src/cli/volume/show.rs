@@ -195,7 +195,7 @@ pub fn volume(status: &VolumeStatus, map: &ClusterMap, addresses_max: usize) -> 
     addresses.retain(|_| volume.libvirt_pool.is_empty());
     if addresses.len() > addresses_max {
         addresses.truncate(addresses_max);
-        addresses[addresses_max - 1] += ", or at any other node";
+        addresses[addresses_max - 1] += " (or at any other node)";
     }
     for (index, address) in addresses.into_iter().enumerate() {
         lines.push((if index == 0 { "Open at" } else { "" }, address));
