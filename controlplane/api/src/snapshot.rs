@@ -21,6 +21,7 @@ use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 use xsan_trust::Caller;
 
+use super::buckets::newest;
 use super::error::ApiError;
 use super::{Context, file_snapshots, in_task, placing};
 use crate::dispatch::handlers;
@@ -215,7 +216,8 @@ pub async fn list(
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
     let of =
         if request.volume.is_empty() { None } else { Some(context.known_volume(&request.volume).await?) };
-    let state = context.handle.state();
+    // A backup takes a missing snapshot for a deleted one, and the host of its guest may have taken it just now.
+    let state = newest(context).await;
     // Leases and Raft must not wait for a long list.
     let (page, next_page) = blocking(|| page_of(&state, of, &request));
     let ends =

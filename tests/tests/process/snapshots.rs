@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::node::Part;
+use xsan_tests::cluster::control::Control;
+use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
+use xsan_tests::faults::switch::Link;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::support::wait::{Look, until};
 
@@ -114,6 +116,20 @@ fn a_snapshot_is_taken_without_a_node_that_hangs() {
     client.write(0, &page(2)).unwrap();
     drop(paused);
     assert_eq!((read(&cluster, 2, "vm@a", &[0]), read(&cluster, 2, "vm", &[0])), (vec![1], vec![2]));
+}
+
+/// Regression: a backup listed the snapshots at its own node, which lacked those that its guest's host had just taken.
+#[test]
+fn a_node_that_lags_lists_the_snapshots_of_all_answered_changes() {
+    let mut cluster = Cluster::start_switched(3, NodeOptions::one_shard(), 1).unwrap();
+    cluster.create_volume("vm", "16MiB", 1).unwrap();
+    cluster.run("snapshot create vm@a").unwrap();
+    let leader = cluster.leader().unwrap();
+    let far = (leader + 1) % 3;
+    cluster.set_links(far, Link { delay: Duration::from_millis(250), ..Link::default() });
+    cluster.cli_at(leader, &["snapshot", "delete", "vm@a", "--yes"]).unwrap();
+    let at_far = Control::new(vec![cluster.node(far).control]).with_dialer(cluster.dialer());
+    assert_eq!(at_far.snapshots("vm").unwrap(), []);
 }
 
 /// Regression: a deleted snapshot left a layer until its volume was deleted, and the number of layers is limited.

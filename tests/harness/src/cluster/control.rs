@@ -14,9 +14,9 @@ use xsan_protocol::limits::VOTERS_MAX;
 use xsan_protocol::proto::cluster_client::ClusterClient;
 use xsan_protocol::proto::{
     CloneSnapshotRequest, ClusterMap, ClusterStatusReply, ClusterStatusRequest, CreateSnapshotsRequest,
-    CreateVolumeRequest, GetMapRequest, GetVolumeRequest, Latency, LocateBlockReply, LocateBlockRequest,
-    PerfStatsReply, PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply, ScrubStatusRequest,
-    VolumeStatus,
+    CreateVolumeRequest, GetMapRequest, GetVolumeRequest, Latency, ListSnapshotsRequest, LocateBlockReply,
+    LocateBlockRequest, PerfStatsReply, PerfStatsRequest, ResizeVolumeRequest, ScrubStatusReply,
+    ScrubStatusRequest, SnapshotStatus, VolumeStatus,
 };
 use xsan_rpc::Dialer;
 
@@ -49,6 +49,13 @@ impl Control {
 
     pub fn volume(&self, name: &str) -> Result<VolumeStatus> {
         self.call(async |mut client| client.get_volume(GetVolumeRequest { name: name.to_owned() }).await)
+    }
+
+    /// Lists the snapshots of a volume without their sizes, for which the node would ask all others.
+    pub fn snapshots(&self, volume: &str) -> Result<Vec<SnapshotStatus>> {
+        let request =
+            ListSnapshotsRequest { volume: volume.to_owned(), skips_sizes: true, ..Default::default() };
+        Ok(self.call(async |mut client| client.list_snapshots(request.clone()).await)?.snapshots)
     }
 
     pub fn locate(&self, volume: &str, block_index: u64) -> Result<LocateBlockReply> {
