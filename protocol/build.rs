@@ -6,7 +6,7 @@ use heck::ToSnakeCase;
 use prost_build::{Method, Service, ServiceGenerator};
 
 /// Their own `Debug` leaves out the secrets.
-const WITH_SECRETS: [&str; 9] = [
+const WITH_SECRETS: [&str; 10] = [
     "AddNvmeHostRequest",
     "AddPeerRequest",
     "CapturedGuest",
@@ -16,6 +16,7 @@ const WITH_SECRETS: [&str; 9] = [
     "FetchAuthorityReply",
     "JoinRequest",
     "PairRequest",
+    "RestorePointReply",
 ];
 
 /// Passes the calls of each service to the macro of `grpc/stubs.rs`.

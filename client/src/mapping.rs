@@ -59,6 +59,8 @@ pub struct Mapped {
     pub host: NvmeHostStatus,
     /// Gateways that could not be connected, each with the reason. The next call tries them again.
     pub missing_paths: Vec<String>,
+    /// Whether the host had this device already, with the same paths and rights.
+    pub is_unchanged: bool,
 }
 
 fn line(path: impl AsRef<Path>) -> Option<String> {
@@ -108,10 +110,16 @@ impl Initiator {
         if let Some(device) = earlier.filter(changes).and_then(|export| device_with(&export.uuid)) {
             blocking(move || release(&device, false)).await?;
         }
+        let had_device =
+            earlier.is_some_and(|export| !changes(&export) && device_with(&export.uuid).is_some());
+        let paths = controllers(&status);
         let exported = client.export_volume(volume, name, read_only).await?;
         let uuid = exported.exports.first().map(|export| export.uuid.clone()).unwrap_or_default();
         match self.connect(client, &status, &uuid).await {
-            Ok((device, missing_paths)) => Ok(Mapped { device, host: exported, missing_paths }),
+            Ok((device, missing_paths)) => {
+                let is_unchanged = had_device && paths == controllers(&status);
+                Ok(Mapped { device, host: exported, missing_paths, is_unchanged })
+            }
             Err(error) if earlier.is_some() => Err(error),
             Err(error) => match client.unexport_volume(volume, name).await {
                 Ok(_) => Err(error),
@@ -158,7 +166,16 @@ impl Initiator {
                 disconnect(controllers).await;
             }
         }
-        Ok(export.is_some())
+        match export.filter(|_| !is_forced).and_then(|export| device_with(&export.uuid)) {
+            Some(device) => Err(unusable(
+                format!(
+                    "its export has ended, but {} stays, and its requests wait for a path that is down",
+                    device.display()
+                ),
+                "start the node of that path, or end the path with nvme disconnect -d; nvme list-subsys shows it",
+            )),
+            None => Ok(export.is_some()),
+        }
     }
 
     /// A kernel without authentication gets a host that is bound to its addresses instead.

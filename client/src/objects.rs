@@ -123,6 +123,18 @@ impl Bucket {
         reply.await.map_err(|source| ObjectError::Cluster { object, source })
     }
 
+    /// Makes the newest version of a deleted key its current one again. A key that exists stays as it is.
+    ///
+    /// # Errors
+    /// 361 `VersionNotFound`: the bucket has kept no version of the key.
+    pub async fn undelete(&self, key: &str) -> Result<ObjectInfo, ObjectError> {
+        let object = self.check(Some(key))?;
+        let request = proto::DescribeObjectRequest { bucket: self.name.clone(), key: key.to_owned() };
+        let reply =
+            self.client.gateways.call::<calls::UndeleteObject>(Target::Bucket(&self.name), true, request);
+        reply.await.map_err(|source| ObjectError::Cluster { object, source })
+    }
+
     /// Returns the number and size of the bucket's objects.
     pub async fn usage(&self) -> Result<proto::BucketUsage, ObjectError> {
         let object = self.check(None)?;

@@ -9,6 +9,8 @@
 
 pub mod cores;
 
+use crate::error::Code;
+
 /// The severity of a finding. `xsan-cli health` exits with the highest severity that it found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -111,7 +113,7 @@ checks! {
     MirrorNoPrimary    "MIRROR_NO_PRIMARY"   Error   "a failover of a mirror has not ended, so neither site serves its volumes" "wait while xsan-cli mirror status shows progress; else run xsan-cli mirror promote NAME at the site that should serve";
     MirrorDiverged     "MIRROR_DIVERGED"     Error   "the other site has taken over a mirror, so later writes at this site are not mirrored, and new clients are refused" "stop the guests here, then run xsan-cli mirror rejoin NAME; it keeps the present content as a snapshot";
     GuestPaused        "GUEST_PAUSED"        Error   "a guest is paused because one of its volumes fails, or because it is protected and its node has no lease" "follow the other findings; the node continues the guest when the cause has ended";
-    GuestDown          "GUEST_DOWN"          Error   "guests ran on a host whose node is down, or a guest that should run does not start" "start that node, or remove the cause that the message names; xsan-cli vm start starts a protected guest on another host";
+    GuestDown          "GUEST_DOWN"          Error   "guests ran on a host whose node is down, or a guest that should run does not start" "start the node that is down, or give a host the memory, network, pool or file that the guest lacks; xsan-cli vm start then starts the guest, a protected one also on another host";
     DiskDisconnected   "DISK_DISCONNECTED"   Error   "a disk of a running guest does not come back by itself" "stop the guest and start it again; a vhost-user disk needs reconnect enabled, and must not be hot-plugged";
     PoolServerDown     "POOL_SERVER_DOWN"    Error   "xsan-pool does not run on a host that has libvirt pools; files that were open are broken" "the node starts it again; if the finding stays, read the log of xsan-pool on that host";
     AuthorityExpired   "AUTHORITY_EXPIRED"   Error   "the authority has expired, so clients with credentials refuse the nodes" "run xsan-cli cluster rotate as root on a node, then xsan-cli user export for each user";
@@ -130,7 +132,7 @@ checks! {
     NodeDown           "NODE_DOWN"           Warning "a node is down: the cluster receives no heartbeats from it" "start the node; if it must stay down, set it to maintenance or remove it";
     NodeFenced         "NODE_FENCED"         Warning "the cluster was recovered without a node; data that only this node holds is missing" "if the node has survived, start it once with xsan-node --recover --join-address IP:PORT; else give it up with xsan-cli node remove --force NODE";
     MinimumLowered     "MINIMUM_LOWERED"     Warning "since a recovery, groups accept writes with fewer replicas than their policy asks for" "add nodes; the usual minimum returns by itself";
-    SnapshotsFailing   "SNAPSHOTS_FAILING"   Warning "scheduled snapshots cannot be taken" "remove the cause that the message names; the snapshots then follow by themselves";
+    SnapshotsFailing   "SNAPSHOTS_FAILING"   Warning "scheduled snapshots cannot be taken" "the schedule tries again by itself; xsan-cli snapshot list shows the age of the last snapshots";
     DataDown           "DATA_DOWN"           Warning "the control process of a node runs, but its data process does not serve I/O" "find the reason in the log of the node";
     NoQuorumMargin     "NO_QUORUM_MARGIN"    Warning "the control plane stops if one more voter or failure domain fails" "start any voter that is down; the loss of one node is tolerated only with three nodes or more, and the third needs no disks";
     GroupsDegraded     "GROUPS_DEGRADED"     Warning "groups have fewer live replicas or fragments than configured" "start the nodes that are down, or wait until the resync is complete";
@@ -160,11 +162,11 @@ checks! {
     DiskFailing        "DISK_FAILING"        Warning "a disk announces its failure, is worn out, or has sectors that it cannot read" "replace it with xsan-cli device replace NODE OLD NEW";
     DiskHot            "DISK_HOT"            Warning "a disk is outside its range of temperatures" "check the fans and the air flow of its host";
     MirrorLate         "MIRROR_LATE"         Warning "the newest complete point of a mirror is older than --late-after, so a disaster would lose more than planned" "follow xsan-cli mirror status; if transfers only take too long, raise --rate, or widen the link";
-    MirrorFailing      "MIRROR_FAILING"      Warning "a mirror cannot take, send or store its next point" "remove the cause that the message names; the mirror then goes on by itself";
+    MirrorFailing      "MIRROR_FAILING"      Warning "a mirror cannot take, send or store its next point" "check xsan-cli peer list, and xsan-cli health at the other site; the mirror tries again by itself";
     MirrorDamaged      "MIRROR_DAMAGED"      Warning "the newest point of a standby has lost data, or differs from the primary's" "wait for the next point, which copies all data; if DATA_LOST names whole groups, accept that loss first";
     CopyIncomplete     "COPY_INCOMPLETE"     Warning "a mirror or a schedule of backups works, but lacks something that belongs to its members" "add a volume with xsan-cli mirror add, or repeat xsan-cli backup schedule create with --replace; import an outside file first, and free a name that is taken";
     BackupLate         "BACKUP_LATE"         Warning "the last good backup of a schedule is older than --late-after" "follow xsan-cli backup schedule list; a schedule with a directory needs its node";
-    BackupFailed       "BACKUP_FAILED"       Warning "the last backup of a schedule has failed, or could not delete old points" "remove the cause that the message names, then run xsan-cli backup schedule run NAME";
+    BackupFailed       "BACKUP_FAILED"       Warning "the last backup of a schedule has failed, or could not delete old points" "xsan-cli backup schedule run NAME tries again at once, and waits for the result";
     BucketRuleFlawed   "BUCKET_RULE_FLAWED"  Warning "a stored access policy, expiry rule or notification of a bucket may not do what its author meant" "correct it, and set it again with the S3 client of the bucket; if it is right, set it again unchanged";
     WebhookFailing     "WEBHOOK_FAILING"     Warning "a webhook does not take the notifications of buckets; they wait, and changes of these buckets are refused when 100,000 wait" "repair its server, correct it with xsan-cli webhook set, or drop its notifications with xsan-cli webhook delete";
     LimitNear          "LIMIT_NEAR"          Warning "the cluster has reached 80 % of one of its limits" "delete what you no longer need, or take snapshots less often";
@@ -202,13 +204,39 @@ checks! {
     ReleasesMixed      "RELEASES_MIXED"      Info    "the nodes run different releases" "upgrade the other nodes, one at a time";
 }
 
+/// Separates a problem from its remedy, where the state or a status has only one text for both.
+const ADVICE: &str = "; what to do: ";
+/// Leaves the remedy room in the state, which cuts a longer text.
+const PROBLEM_BYTES_MAX: usize = 380;
+
+/// The text of an error with its remedy. A finding shows the two apart.
+pub fn advise(code: Code, problem: &str, remedy: &str) -> String {
+    // The words before it have the same meaning.
+    let without_number = |part: &str| part.split_once(')').map_or("", |(_, rest)| rest).to_owned();
+    let mut parts = problem.split(" (os error ");
+    let mut problem = parts.next().unwrap_or_default().to_owned();
+    problem.extend(parts.map(without_number));
+    if problem.len() > PROBLEM_BYTES_MAX {
+        // Its start names the object, and its end gives the reason.
+        let end = problem.ceil_char_boundary(problem.len() - PROBLEM_BYTES_MAX / 2);
+        problem.replace_range(problem.floor_char_boundary(PROBLEM_BYTES_MAX / 2)..end, "…");
+    }
+    format!("{problem} (error {}){ADVICE}{remedy}", code.number())
+}
+
+/// Returns the problem in a text, and the remedy that `advise` has added.
+pub fn split_advice(text: &str) -> (&str, Option<&str>) {
+    text.rsplit_once(ADVICE).map_or((text, None), |(problem, remedy)| (problem, Some(remedy)))
+}
+
 /// Returns the content of `docs/health.md`.
 pub fn document() -> String {
     let mut page = String::from(
         "# Health\n\nGenerated from `protocol/src/health.rs` by `cargo run -p xsan-protocol --example health`; a test compares them.\n\n\
          `xsan-cli health` lists its findings, the highest severity first. Its exit code is the highest severity:\n\
          0 no finding or info, 1 warning, 2 error. If the cluster does not answer, the exit code is that of\n\
-         every other command (`xsan-cli --help`).\n\n\
+         every other command (`xsan-cli --help`). A finding that an [error](errors/README.md) has caused begins its remedy\n\
+         with the one for that error.\n\n\
          | code | severity | what it means | what to do |\n| --- | --- | --- | --- |\n",
     );
     for check in Check::ALL {
@@ -233,6 +261,15 @@ mod tests {
             assert_eq!(Severity::named(severity.name()), Some(*severity));
         }
         assert_eq!(Severity::named("catastrophe"), None);
+    }
+
+    #[test]
+    fn a_long_problem_keeps_its_reason_and_its_remedy() {
+        let problem = format!("repository /{}: Permission denied (os error 13)", "ü".repeat(900));
+        let text = advise(Code::RepositoryUnusable, &problem, "mount it");
+        let (problem, remedy) = split_advice(&text);
+        assert!(text.len() < 450 && problem.ends_with("ü: Permission denied (error 24)"), "{text}");
+        assert_eq!((remedy, split_advice("plain")), (Some("mount it"), ("plain", None)));
     }
 
     #[test]

@@ -12,4 +12,5 @@ xsan_formats::without_secret! {
     FetchAuthorityReply {}
     JoinRequest { name, address, control_port }
     PairRequest { name }
+    RestorePointReply { is_running, notes }
 }

@@ -161,6 +161,7 @@ pub fn volume() -> Volume {
 pub fn volume_status() -> VolumeStatus {
     VolumeStatus {
         guests: Vec::new(),
+        own_values: Vec::new(),
         volume: Some(volume()),
         replica_count: 3,
         min_replicas: 2,

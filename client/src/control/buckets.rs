@@ -10,6 +10,11 @@ use super::ControlClient;
 use crate::error::ClientError;
 
 impl ControlClient {
+    /// Adds a target for the notifications of buckets, or replaces the one with its name.
+    pub async fn set_webhook(&self, request: proto::Webhook) -> Result<(), ClientError> {
+        self.ensure_webhook(request).await.map(drop)
+    }
+
     /// Lists all buckets, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<proto::BucketStatus>, ClientError> {
         self.buckets_named("").await

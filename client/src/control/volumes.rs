@@ -22,6 +22,11 @@ impl ControlClient {
         Ok(volumes)
     }
 
+    /// Tells libvirt on the host of the asked node of a libvirt pool. An empty `directory`: libvirt forgets the pool.
+    pub async fn define_pool(&self, pool: &str, directory: &str) -> Result<(), ClientError> {
+        self.ensure_pool(pool, directory).await.map(drop)
+    }
+
     pub async fn delete_volume(&self, name: &str) -> Result<(), ClientError> {
         self.delete_volume_and_list(name).await.map(drop)
     }

@@ -37,11 +37,11 @@ pub use create::{
     Batch, CreateOptions, Deletions, Outcome, Plan, Planned, Saved, create, create_batch, plan, plan_batch,
 };
 pub use delete::{DeleteOptions, delete};
-pub use guests::{RestoredGuest, RestoredImage, restore_guest};
-pub use list::{Listing, PointState, list, verify};
+pub use guests::{RestoredGuest, RestoredImage, libvirt_uri, restore_guest};
+pub use list::{Listing, PointState, list, list_sources, verify};
 pub use packing::Passphrase;
 pub use repository::Place;
-pub use restore::{RestoreOptions, Restored, restore};
+pub use restore::{RestoreOptions, RestorePlan, Restored, plan_restore, restore};
 pub use s3::{S3Keys, S3Settings};
 pub use selection::{Selection, Unsaved};
 pub use snapshots::take_snapshots;

@@ -27,7 +27,8 @@ pub enum SourceKind {
 }
 
 impl SourceKind {
-    pub(crate) fn of(source: &str) -> Self {
+    /// The kind that the marks of a name in a repository say.
+    pub fn of(source: &str) -> Self {
         match (file_system(source), bucket(source)) {
             (Some(_), _) => Self::FileSystem,
             (_, Some(_)) => Self::Bucket,

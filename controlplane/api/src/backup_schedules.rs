@@ -32,7 +32,7 @@ pub async fn commit(context: &Context, name: &str, step: Step) -> Answer {
     context.handle.propose_and_apply(Command::ChangeBackup(command.into())).await?;
     let schedules =
         Vec::from_iter(context.handle.state().backup_schedule(name).map(BackupSchedule::without_secrets));
-    Ok(ListBackupSchedulesReply { schedules, unix_ms: unix_ms() })
+    Ok(ListBackupSchedulesReply { schedules, unix_ms: unix_ms(), is_unchanged: false })
 }
 
 /// Refuses a plan whose backups would fail, or could not be restored.
@@ -82,14 +82,18 @@ pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer
     if !plan.guests.is_empty() {
         context.guests.await_records().await;
     }
-    check(&*context.current().await?, &plan)?;
-    commit(context, &plan.name, Step::Set(request)).await
+    let state = context.current().await?;
+    check(&state, &plan)?;
+    let is_unchanged = state
+        .backup_schedule(&plan.name)
+        .is_ok_and(|old| old.plan == request.plan && (old.former.is_empty() || !request.replaces));
+    Ok(ListBackupSchedulesReply { is_unchanged, ..commit(context, &plan.name, Step::Set(request)).await? })
 }
 
 pub async fn list(context: &Context) -> ListBackupSchedulesReply {
     let schedules =
         newest(context).await.catalog().backups.iter().map(BackupSchedule::without_secrets).collect();
-    ListBackupSchedulesReply { schedules, unix_ms: unix_ms() }
+    ListBackupSchedulesReply { schedules, unix_ms: unix_ms(), is_unchanged: false }
 }
 
 pub async fn run_now(context: &Context, name: &str) -> Answer {

@@ -192,7 +192,7 @@ pub async fn delete_key(context: &Context, name: String) -> Result<proto::Delete
 pub async fn list_webhooks(context: &Context) -> Result<proto::ListWebhooksReply, ApiError> {
     let without_token = |webhook: &Webhook| Webhook { token: String::new(), ..webhook.clone() };
     let webhooks = newest(context).await.catalog().webhooks.iter().map(without_token).collect();
-    Ok(proto::ListWebhooksReply { webhooks })
+    Ok(proto::ListWebhooksReply { webhooks, is_unchanged: false })
 }
 
 pub async fn set_webhook(context: &Context, webhook: Webhook) -> Result<proto::ListWebhooksReply, ApiError> {
@@ -214,8 +214,9 @@ pub async fn set_webhook(context: &Context, webhook: Webhook) -> Result<proto::L
             "its token must be one word of ASCII, with at most 2 KiB",
         ));
     }
+    let is_unchanged = context.current().await?.catalog().webhooks.contains(&webhook);
     context.propose(Command::SetWebhook(webhook)).await?;
-    list_webhooks(context).await
+    Ok(proto::ListWebhooksReply { is_unchanged, ..list_webhooks(context).await? })
 }
 
 pub async fn delete_webhook(

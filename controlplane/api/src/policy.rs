@@ -181,12 +181,17 @@ pub async fn set(
     let mut of_pool = proto::SetVolumePolicyReply::default();
     if let Some(parent) = state.map().volumes.get(&volume).filter(|one| !one.libvirt_pool.is_empty()) {
         of_pool.files = state.files_following(parent).map(|file| file.name.clone()).collect();
-        let others = state.pool_files(&parent.libvirt_pool).filter(|file| file.policy != request.policy);
+        let others = state
+            .pool_files(&parent.libvirt_pool)
+            .filter(|file| !request.policy.is_empty() && file.policy != request.policy);
         let others = others.filter(|file| of_pool.files.binary_search(&file.name).is_err());
         of_pool.other_files = others.map(|file| file.name.clone()).collect();
     }
-    let command =
-        Command::SetPolicy(SetPolicy { volume: volume.0, policy: request.policy, related: request.related });
+    let proto::SetVolumePolicyRequest { policy, related, replica_count, .. } = request;
+    if replica_count != 0 {
+        check_level(&state, FeatureLevel::OWN_COUNTS, "the replica count of a volume can change alone")?;
+    }
+    let command = Command::SetPolicy(SetPolicy { volume: volume.0, policy, related, replica_count });
     if !context.handle.is_trial() {
         check_fit(context, &command).await?;
         let state = context.handle.state();

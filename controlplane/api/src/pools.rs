@@ -40,12 +40,12 @@ pub async fn define(
     let proto::DefinePoolRequest { pool, directory } = request;
     let real = context.handle.for_real().await;
     let result = match directory.as_str() {
-        "" => libvirt::change(real, Request::RemovePool { name: pool.clone() }).await,
+        "" => libvirt::change(real, Request::RemovePool { name: pool.clone() }).await.map(|()| false),
         directory => context.guests.define_pool(real, &pool, directory.as_ref()).await,
     };
     let object = format!("libvirt pool {pool}");
-    result.map_err(|error| ApiError::Libvirt { object, message: error.to_string() })?;
-    Ok(proto::DefinePoolReply {})
+    let is_unchanged = result.map_err(|error| ApiError::Libvirt { object, message: error.to_string() })?;
+    Ok(proto::DefinePoolReply { is_unchanged })
 }
 
 pub async fn list(

@@ -11,7 +11,8 @@ use xsan_control_core::schedule;
 use xsan_control_core::state::command::{Command, DeleteVolume};
 use xsan_control_raft::blocking;
 use xsan_control_raft::clock::unix_ms;
-use xsan_protocol::health::Check;
+use xsan_protocol::error::Code;
+use xsan_protocol::health::{Check, advise};
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::objects::describe_volume;
 use xsan_protocol::proto;
@@ -63,12 +64,15 @@ pub async fn run(context: Context) {
             for volumes in plain.chunks(BATCH).chain(of_files.chunks(1)) {
                 match take(&context, volumes).await {
                     Ok(taken) => unflushed.extend(flush(&context, &taken).await),
-                    Err(error) => problem = Some(error.to_string()),
+                    Err(error) => {
+                        problem = Some(advise(error.code(), &error.to_string(), error.code().remedy()))
+                    }
                 }
             }
             let first = unflushed.iter().find_map(|id| state.map().volumes.get(id));
             let problem = problem.or_else(|| {
-                first.map(|volume| format!("{} cannot be flushed", describe_volume(&volume.name)))
+                let problem = format!("{} cannot be flushed", describe_volume(&first?.name));
+                Some(advise(Code::SnapshotUnflushed, &problem, "start the nodes that are down"))
             });
             let is_done = delete_expired(&context, &unflushed).await && problem.is_none();
             (seen, pause) = if is_done { (input, INTERVAL) } else { (None, RETRY_INTERVAL) };

@@ -56,8 +56,8 @@ impl Guests {
         file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
-    /// Defines and starts a pool at libvirt. Starts xsan-pool first, unless it runs.
-    pub async fn define_pool(&self, _: Real, name: &str, directory: &Path) -> Result<(), LibvirtError> {
+    /// Defines and starts a pool at libvirt. Starts xsan-pool first, unless it runs. Returns whether nothing has changed.
+    pub async fn define_pool(&self, _: Real, name: &str, directory: &Path) -> Result<bool, LibvirtError> {
         let not_served = |reason: String| LibvirtError::NotServed { directory: directory.to_owned(), reason };
         let root = directory.parent().filter(|_| directory.is_absolute() && directory.ends_with(name));
         let root =
@@ -68,8 +68,8 @@ impl Guests {
             with_backing: false,
         })
         .await?;
-        let mut server = None;
-        if !self.has_server() {
+        let (mut server, had_server) = (None, self.has_server());
+        if !had_server {
             server = self.start_server(root).await.map_err(|error| not_served(error.to_string()))?;
         } else if !mounted_roots().is_empty() && !mounted_roots().iter().any(|mounted| mounted == root) {
             return Err(not_served(format!(
@@ -93,7 +93,9 @@ impl Guests {
         timeout(START_WAIT, is_served).await.map_err(late)?.map_err(not_served)?;
         self.remember_root(root)
             .map_err(|error| not_served(format!("{}: {error}", self.data_dir.display())))?;
-        libvirt::call(Request::DefinePool { name: name.to_owned(), directory: directory.to_owned() }).await
+        let request = Request::DefinePool { name: name.to_owned(), directory: directory.to_owned() };
+        // The xsan-libvirt of release 0.4.0 answers with null.
+        Ok(libvirt::call::<Option<bool>>(request).await? == Some(true) && had_server)
     }
 
     /// Starts xsan-pool. Returns its process, unless systemd has it.

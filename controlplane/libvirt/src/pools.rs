@@ -57,8 +57,8 @@ fn directory(pool: &StoragePool) -> Result<Option<PathBuf>, Failure> {
     Ok(root.and_then(|root| child(child(root, "target")?, "path")?.text()).map(PathBuf::from))
 }
 
-/// Defines and starts a pool. A failure leaves no new pool behind.
-pub fn define(connection: &Connect, name: &str, wanted: &Path) -> Result<(), Failure> {
+/// Defines and starts a pool. A failure leaves no new pool behind. Returns whether nothing has changed.
+pub fn define(connection: &Connect, name: &str, wanted: &Path) -> Result<bool, Failure> {
     let (pool, is_new) = match StoragePool::lookup_by_name(connection, name) {
         Ok(pool) if directory(&pool)?.as_deref() == Some(wanted) => (pool, false),
         Ok(_) => return Err(Failure::Other(format!("it has another pool {name}; choose another name"))),
@@ -70,11 +70,12 @@ pub fn define(connection: &Connect, name: &str, wanted: &Path) -> Result<(), Fai
         }
         Err(error) => return Err(error.into()),
     };
+    let is_unchanged = !is_new && pool.is_active()? && pool.get_autostart()?;
     let started = pool.set_autostart(true).map_err(Failure::from).and_then(|_| start(connection, name));
     if started.is_err() && is_new {
         pool.undefine()?;
     }
-    started
+    started.map(|()| is_unchanged)
 }
 
 pub fn start(connection: &Connect, name: &str) -> Result<(), Failure> {

@@ -4,14 +4,15 @@
 //!
 //! Invariant: a request with `dry_run` changes nothing. Its whole action runs as a `Trial`.
 
+mod backups;
 mod fields;
 mod guests;
 mod identities;
+mod mirrors;
 mod nodes;
 mod nvme;
 mod objects;
 mod policies;
-mod protection;
 mod stores;
 mod users;
 mod volumes;
@@ -23,6 +24,7 @@ use xsan_control_api::observe::fan_out;
 use xsan_control_raft::trial::{Real, Trial};
 use xsan_protocol::calls::Rule;
 use xsan_protocol::error::Code;
+use xsan_trust::audit::Begun;
 
 use super::caller::{Caller, Failure};
 use fields::Fields;
@@ -46,6 +48,11 @@ impl Action {
 
     fn is_trial(&self) -> bool {
         self.caller.context.handle.is_trial()
+    }
+
+    /// Records the user of a change that xsan-meta makes. That sees only this node.
+    async fn audit(&self, call: &str, request: String) -> Begun {
+        self.caller.context.security.audit.begin(&self.caller.identify(), call, &request).await
     }
 
     /// Ends the reading of the fields, and a dry run. For changes that are no calls of `Cluster`.
@@ -115,6 +122,7 @@ actions! {
     download_object: Objects GetObject => objects::download;
     share_object: Objects GetObject => objects::share;
     delete_object: Objects DeleteObject => objects::delete;
+    undelete_object: Objects UndeleteObject => objects::undelete;
     set_store_policy: Cluster SetStorePolicy => stores::set_policy;
     create_file_system: Cluster CreateFileSystem => stores::create_file_system;
     delete_file_system: Cluster DeleteFileSystem => stores::delete_file_system;
@@ -132,17 +140,19 @@ actions! {
     delete_nvme_host: Cluster DeleteNvmeHost => nvme::delete_host;
     export_volume: Cluster ExportVolume => nvme::export;
     unexport_volume: Cluster UnexportVolume => nvme::unexport;
-    create_backup_schedule: Cluster SetBackupSchedule => protection::create_schedule;
-    run_backup_schedule: Cluster RunBackupSchedule => protection::run_schedule;
-    delete_backup_schedule: Cluster DeleteBackupSchedule => protection::delete_schedule;
-    create_peer_token: Cluster CreatePeerToken => protection::create_peer_token;
-    add_peer: Cluster AddPeer => protection::add_peer;
-    delete_peer: Cluster DeletePeer => protection::delete_peer;
-    create_mirror: Cluster CreateMirror => protection::create_mirror;
-    change_mirror: Cluster ChangeMirror => protection::change_mirror;
-    sync_mirror: Cluster ChangeMirror => protection::sync_mirror;
-    promote_mirror: Cluster PromoteMirror => protection::promote_mirror;
-    delete_mirror: Cluster DeleteMirror => protection::delete_mirror;
+    create_backup_schedule: Cluster SetBackupSchedule => backups::create_schedule;
+    change_backup_schedule: Cluster SetBackupSchedule => backups::change_schedule;
+    restore_point: Cluster SetBackupSchedule => backups::restore;
+    run_backup_schedule: Cluster RunBackupSchedule => backups::run_schedule;
+    delete_backup_schedule: Cluster DeleteBackupSchedule => backups::delete_schedule;
+    create_peer_token: Cluster CreatePeerToken => mirrors::create_peer_token;
+    add_peer: Cluster AddPeer => mirrors::add_peer;
+    delete_peer: Cluster DeletePeer => mirrors::delete_peer;
+    create_mirror: Cluster CreateMirror => mirrors::create_mirror;
+    change_mirror: Cluster ChangeMirror => mirrors::change_mirror;
+    sync_mirror: Cluster ChangeMirror => mirrors::sync_mirror;
+    promote_mirror: Cluster PromoteMirror => mirrors::promote_mirror;
+    delete_mirror: Cluster DeleteMirror => mirrors::delete_mirror;
 }
 
 fn rules() -> impl Iterator<Item = (&'static str, &'static Rule)> {

@@ -19,6 +19,7 @@ use xsan_control_api::dispatch;
 use xsan_control_api::observe::Context;
 use xsan_protocol::calls::{ClusterCall, Rule};
 use xsan_protocol::error::Code;
+use xsan_protocol::health::split_advice;
 use xsan_protocol::proto::Role;
 use xsan_rpc::{Admission, Dialer, Roles};
 use xsan_trust::{Exemption, Peer, Proof, ticket};
@@ -72,6 +73,10 @@ impl Failure {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, object: String::new(), message: message.into() }
     }
+
+    pub const fn code(&self) -> Code {
+        self.code
+    }
 }
 
 impl From<tonic::Status> for Failure {
@@ -108,6 +113,10 @@ impl IntoResponse for Failure {
             Code::NoQuorum | Code::Busy | Code::Timeout => (StatusCode::SERVICE_UNAVAILABLE, code.remedy()),
             _ => (StatusCode::BAD_REQUEST, code.remedy()),
         };
+        let (message, advice) = split_advice(&message);
+        // The page shows the number first.
+        let message = message.strip_suffix(&format!(" (error {})", code.number())).unwrap_or(message);
+        let remedy = advice.unwrap_or(remedy);
         let error = json!({
             "number": code.number(), "name": code.name(), "object": object, "message": message, "remedy": remedy,
         });

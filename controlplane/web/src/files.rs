@@ -17,9 +17,9 @@ files! {
     "image/svg+xml" => "icon.svg";
     STYLE => "style.css" "pictures/pictures.css";
     SCRIPT => "main.js" "api.js" "format.js" "widgets.js" "lists.js";
-    SCRIPT => "actions/dialog.js" "actions/fields.js" "actions/guests.js" "actions/plans.js";
+    SCRIPT => "actions/dialog.js" "actions/fields.js" "actions/guests.js" "actions/plans.js" "actions/schedules.js" "actions/upload.js";
     SCRIPT => "pictures/chart.js" "pictures/family.js" "pictures/racks.js" "pictures/space.js" "pictures/stages.js";
-    SCRIPT => "views/access.js" "views/audit.js" "views/buckets.js" "views/disks.js" "views/events.js" "views/files.js"
+    SCRIPT => "views/access.js" "views/audit.js" "views/backups.js" "views/buckets.js" "views/disks.js" "views/events.js" "views/files.js"
         "views/guests.js" "views/nodes.js" "views/nvme.js" "views/objects.js" "views/overview.js" "views/policies.js"
-        "views/protection.js" "views/tasks.js" "views/volume.js" "views/volumes.js";
+        "views/mirrors.js" "views/tasks.js" "views/volume.js" "views/volumes.js";
 }

@@ -2,7 +2,7 @@
 //!
 //! - `caller` decides who asks, and makes calls of the API on that caller's behalf. So roles and audit are those of gRPC.
 //! - `views` and `actions` are the JSON of the page, and `page/` has its files. `metrics` is for Prometheus.
-//! - `transfers` moves the data of objects.
+//! - `transfers` moves the data of objects. `repositories` reaches the points of backups, through xsan-meta.
 //!
 //! Invariants
 //! - Only a ticket in a header allows a change. Browsers add no such header for other sites, and there are no cookies.
@@ -14,6 +14,7 @@ mod actions;
 mod caller;
 mod files;
 mod metrics;
+mod repositories;
 mod transfers;
 mod views;
 
@@ -177,6 +178,8 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/space", get(views::stores::space))
         .route("/api/objects", get(views::objects::list))
         .route("/api/versions", get(views::objects::versions))
+        .route("/api/details", get(views::objects::details))
+        .route("/api/bucket_rules", get(views::objects::rules))
         .route("/api/devices", get(views::hardware::devices))
         .route("/api/cores", get(views::hardware::cores))
         .route("/api/unused_disks", get(views::hardware::unused_disks))
@@ -188,6 +191,8 @@ fn router(context: &Context, domains: Arc<[String]>) -> Router {
         .route("/api/audit", get(views::access::audit))
         .route("/api/peers", get(views::peers))
         .route("/api/mirrors", get(views::mirrors))
+        .route("/api/points", get(views::backups::points))
+        .route("/api/schedule", get(views::backups::schedule))
         .route("/api/tasks", get(views::tasks))
         .route("/api/events", get(views::events))
         .route("/api/action", post(actions::run))

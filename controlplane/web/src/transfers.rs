@@ -23,21 +23,23 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, ReadBuf};
 use xsan_client::view::id;
-use xsan_client::{Download, GetOptions, ObjectError, PutOptions};
+use xsan_client::{Bucket, Download, GetOptions, ObjectError, PutOptions};
 use xsan_common::host::random;
 use xsan_protocol::error::Code;
+use xsan_protocol::proto::SavedValue;
 use xsan_trust::Peer;
 
 use super::caller::{Caller, Connection, Failure, Query};
 
 const GRANT_LIFETIME: Duration = Duration::from_secs(60);
 const GRANTS_MAX: usize = 1024;
+const VALUES_PER_CALL: u32 = 100;
 
 /// The value that a download reads.
 pub struct Wanted {
     pub bucket: String,
     pub key: String,
-    /// An id of `/api/versions`. `None`: the newest value.
+    /// An `id` or a `version` of `/api/versions`. `None`: the newest value.
     pub version: Option<String>,
 }
 
@@ -47,20 +49,38 @@ impl Wanted {
         let Some(version) = &self.version else {
             return Ok(bucket.get_stream(key, &GetOptions::default()).await?);
         };
-        let mut after = None;
-        loop {
-            let page = bucket.list_values(key, after, 0).await?;
-            let found = page.values.into_iter().find(|value| value.key == *key && id(value.id) == *version);
-            if let Some(value) = found {
-                return Ok(bucket.get_saved(&value).await?);
-            }
-            after = page.next.filter(|next| next.key == *key);
-            if after.is_none() {
-                return Err(Failure::new(
-                    Code::VersionNotFound,
-                    format!("object {key} has no version {version}"),
-                ));
-            }
+        let value =
+            find_value(&bucket, key, |value| id(value.id) == *version || version_in_s3(value) == *version)
+                .await?;
+        let missing =
+            || Failure::new(Code::VersionNotFound, format!("object {key} no longer has this version"));
+        Ok(bucket.get_saved(&value.ok_or_else(missing)?).await?)
+    }
+}
+
+/// A value as its service stores it.
+pub fn record(value: &SavedValue) -> xsan_meta_core::proto::Value {
+    prost::Message::decode(&value.record[..]).unwrap_or_default()
+}
+
+/// Several values can have the version `null` in turn.
+pub fn version_in_s3(value: &SavedValue) -> String {
+    if record(value).is_null { "null".to_owned() } else { id(value.id) }
+}
+
+/// Returns the newest wanted one of the versions and delete markers of a key.
+pub async fn find_value(
+    bucket: &Bucket,
+    key: &str,
+    is_wanted: impl Fn(&SavedValue) -> bool,
+) -> Result<Option<SavedValue>, Failure> {
+    let mut after = None;
+    loop {
+        let page = bucket.list_values(key, after, VALUES_PER_CALL).await?;
+        let found = page.values.into_iter().find(|value| value.key == key && is_wanted(value));
+        after = page.next.filter(|next| next.key == key);
+        if found.is_some() || after.is_none() {
+            return Ok(found);
         }
     }
 }

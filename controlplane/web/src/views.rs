@@ -1,6 +1,7 @@
 //! The JSON that the page reads. Its parts are the views that `xsan-cli --json` prints.
 
 pub mod access;
+pub mod backups;
 pub mod guests;
 pub mod hardware;
 pub mod objects;

@@ -130,6 +130,10 @@ impl FeatureLevel {
     pub const NVME_PATHS: Self = Self::WHOLE_COPIES;
     /// The service of a file system grants leases on directories, and its successor respects them.
     pub const NAME_LEASES: Self = Self::WHOLE_COPIES;
+    /// A volume can get another replica count without another policy.
+    pub const OWN_COUNTS: Self = Self::WHOLE_COPIES;
+    /// xsan-meta restores points, undeletes objects and switches versioning for the page.
+    pub const RESTORES: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

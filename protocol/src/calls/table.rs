@@ -115,9 +115,9 @@ cluster! {
     ServePool: Operator changes Repeatable, needs POLICIES "libvirt pools can be created",
         sdk[serve_pool(volume: &str, pool: &str) -> Volume];
     ListPool: Viewer other Read;
-    /// Tells libvirt on the host of the asked node of a libvirt pool. An empty `directory`: libvirt forgets the pool.
+    /// Like `define_pool`. Returns whether libvirt had the pool like that already.
     DefinePool: Operator changes Repeatable,
-        sdk[define_pool(pool: &str, directory: &str)];
+        sdk[ensure_pool(pool: &str, directory: &str) -> bool = is_unchanged];
     /// Lets the files of a libvirt pool together have `percent` of its parent's size. 0: any size.
     SetOvercommit: Operator changes Repeatable, needs POOL_FILES "libvirt pools can be overcommitted",
         sdk[set_overcommit(pool: &str, percent: u32)];
@@ -257,9 +257,9 @@ cluster! {
     DeleteKey: Tenant changes Once, needs BUCKETS "the cluster can store objects",
         tenant(checked) -> whole,
         sdk[delete_key(name: &str)];
-    /// Adds a target for the notifications of buckets, or replaces the one with its name.
+    /// Like `set_webhook`. Returns whether the cluster had this webhook already.
     SetWebhook: Operator changes Repeatable, needs BUCKET_RULES "the cluster can have webhooks",
-        sdk[set_webhook(request)];
+        sdk[ensure_webhook(request) -> bool = is_unchanged];
     /// Lists the webhooks, without their tokens.
     ListWebhooks: Operator other Read, needs BUCKET_RULES "the cluster can have webhooks",
         sdk[list_webhooks() -> Vec<Webhook> = webhooks];
@@ -449,7 +449,8 @@ rules! {
     }
     Objects {
         User other: DescribeBucket ListServices DescribeFileSystem;
-        Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject SaveBucket MarkBucket ListValues;
+        Tenant other: PutObject GetObject DescribeObject ListObjects DeleteObject UndeleteObject;
+        Tenant other: SaveBucket MarkBucket ListValues;
         Tenant changes: DeleteBucket;
         Operator other: RestoreValue;
         Operator changes: ChangeBucket RestoreBucket;
@@ -467,6 +468,9 @@ rules! {
     }
     Points {
         Peer other: ReadPoint;
+    }
+    Backups {
+        Node other: ListPoints RestorePoint;
     }
     Work {
         Node other: WatchWork LocatePoint MeasureRoom ReportTransfer ReportBackup;

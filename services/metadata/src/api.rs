@@ -3,6 +3,7 @@
 mod backup;
 mod files;
 mod put;
+mod undelete;
 mod visitor;
 
 use std::sync::Arc;
@@ -199,6 +200,7 @@ impl Api {
             is_public: !is_blocked && publicity::is_public(bucket, &record),
             has_access_policy: publicity::has_policy(&record),
             has_object_lock: record.lock.is_some(),
+            access_checksum: Some(publicity::checksum(&record)),
         })
     }
 
@@ -211,6 +213,13 @@ impl Api {
             let reason =
                 "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
             return Err(Refusal::because(Code::InvalidArgument, object, reason));
+        }
+        // A lock or the rule `vector` refuses this, so it precedes the other changes.
+        if let Some(keeps_versions) = request.keeps_versions
+            && (keeps_versions || bucket.settings().await?.versioning() != Versioning::Off)
+        {
+            let versioning = if keeps_versions { Versioning::Enabled } else { Versioning::Suspended };
+            bucket.call(Configure { versioning: Some(versioning.into()), ..Configure::default() }).await?;
         }
         if request.removes_access_policy {
             publicity::remove_policy(&bucket).await?;
@@ -289,6 +298,15 @@ impl Objects for Api {
 
     async fn delete_object(&self, request: Request<proto::DeleteObjectRequest>) -> Answer<ObjectInfo> {
         answer(self.delete(self.admit(request, "bucket", |r| &r.bucket)?)).await
+    }
+
+    async fn undelete_object(&self, request: Request<proto::DescribeObjectRequest>) -> Answer<ObjectInfo> {
+        let request = self.admit(request, "bucket", |r| &r.bucket)?;
+        answer(async {
+            undelete::run(&self.gateway.bucket(&request.bucket).await?, &request.key).await?;
+            self.describe(request).await
+        })
+        .await
     }
 
     async fn describe_bucket(

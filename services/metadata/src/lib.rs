@@ -4,7 +4,7 @@
 //!
 //! - `host` starts and stops services by the catalog. `runner` drives one, on `volume` and `database`.
 //! - `api` serves the SDK, and `xsan_s3` serves S3. Both use the gateway.
-//! - `xsan_workers` carries out the transfers of mirrors and the scheduled backups.
+//! - `xsan_workers` carries out the transfers of mirrors, the scheduled backups, and the restores of the page.
 
 mod api;
 mod database;
@@ -39,6 +39,7 @@ use xsan_meta_core::proto::stores_server::StoresServer;
 use xsan_meta_gateway::{Gateway, Link, NbdSocket, Place};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProcess;
+use xsan_protocol::proto::backups_server::BackupsServer;
 use xsan_protocol::proto::files_server::FilesServer;
 use xsan_protocol::proto::objects_server::ObjectsServer;
 use xsan_protocol::proto::points_server::PointsServer;
@@ -46,7 +47,7 @@ use xsan_rpc::Roles;
 use xsan_rpc::listen::{self, Listeners};
 use xsan_trust::audit::Audit;
 use xsan_trust::{Guard, Trust, certificates};
-use xsan_workers::{Surroundings, points};
+use xsan_workers::{Surroundings, points, restore};
 
 use host::Host;
 use problems::Problems;
@@ -210,6 +211,7 @@ impl Parts {
             .http2_keepalive_interval(Some(KEEP_ALIVE))
             .http2_keepalive_timeout(Some(KEEP_ALIVE))
             .layer(Roles(self.guard))
+            .add_service(BackupsServer::new(restore::Server(self.surroundings.clone())))
             .add_service(PointsServer::new(points::Server(self.surroundings)))
             .add_service(FilesServer::new(api.clone()))
             .add_service(ObjectsServer::new(api))

@@ -6,11 +6,12 @@ use s3s::dto::PublicAccessBlockConfiguration as Block;
 use serde_json::{Value, json};
 use xsan_meta_core::proto::{BucketRecord, Configure, Refusal};
 use xsan_meta_gateway::{Assumption, Bucket, Result};
+use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_s3_rights::Policy;
 
 use crate::access::Terms;
-use crate::settings;
+use crate::settings::{self, Setting};
 
 /// The `Sid` of the statement that `set` adds.
 const STATEMENT_ID: &str = "XsanPublicRead";
@@ -23,6 +24,17 @@ pub fn is_public(bucket: &str, record: &BucketRecord) -> bool {
 /// Whether a bucket has an access policy.
 pub fn has_policy(record: &BucketRecord) -> bool {
     record.documents.contains_key(settings::POLICY)
+}
+
+/// The JSON of a bucket's access policy. Empty: it has none.
+pub fn policy(record: &BucketRecord) -> String {
+    String::from_utf8_lossy(record.documents.get(settings::POLICY).map_or(&[], |text| &text[..])).into_owned()
+}
+
+/// A number that changes with each setting that `set` may change.
+pub fn checksum(record: &BucketRecord) -> u64 {
+    let all = [settings::POLICY, settings::ACL, Block::NAME].map(|name| record.documents.get(name));
+    crc64(format!("{all:?}").as_bytes())
 }
 
 /// Removes the access policy of a bucket, if it has one.

@@ -1,13 +1,14 @@
-//! Makes one backup of a schedule, with the rights of this node.
+//! Makes one backup of a schedule, with the rights of this node. `restore` uses its repository in the same way.
 
 use std::num::NonZero;
 use std::sync::Arc;
 
-use xsan_client::{ControlClient, Options};
+use xsan_protocol::error::Code;
+use xsan_protocol::health::advise;
 use xsan_protocol::proto::{BackupPlan, BackupResult, BackupSchedule};
-use xsan_rpc::Dialer;
 use xsan_transfer::backup::{
-    self, Batch, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved, Selection, SourceKind,
+    self, BackupError, Batch, CreateOptions, Outcome, Passphrase, Place, S3Keys, S3Settings, Saved,
+    Selection, SourceKind,
 };
 use xsan_transfer::{HttpSettings, Monitor, Notice, Observer, TransferError};
 
@@ -27,30 +28,33 @@ impl Observer for Log {
     }
 }
 
-fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
-    let calendar = plan.calendar();
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
-    let keys = given(plan.access_key).zip(given(plan.secret_key));
-    let variable = |name: &str| Some((name.to_owned(), given(std::env::var(name).ok()?)?));
+pub fn place(plan: &BackupPlan) -> Place {
+    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let keys = given(&plan.access_key).zip(given(&plan.secret_key));
+    let variable = |name: &str| Some((name.to_owned(), given(&std::env::var(name).ok()?)?));
     let proxies = HttpSettings::PROXY_VARIABLES.into_iter().filter_map(variable);
     let s3 = S3Settings {
-        endpoint: given(plan.endpoint),
-        region: given(plan.region),
+        endpoint: given(&plan.endpoint),
+        region: given(&plan.region),
         keys: keys.map(|(access_key_id, secret_access_key)| S3Keys {
             access_key_id,
             secret_access_key,
             session_token: None,
         }),
         http: HttpSettings {
-            ca_bundle: given(plan.ca_bundle).map(Into::into),
+            ca_bundle: given(&plan.ca_bundle).map(Into::into),
             proxy_variables: proxies.collect(),
         },
     };
-    let place = Place {
-        repository: plan.repository.into(),
+    Place {
+        repository: (&plan.repository).into(),
         s3,
-        passphrase: given(plan.passphrase).map(Passphrase::new),
-    };
+        passphrase: given(&plan.passphrase).map(Passphrase::new),
+    }
+}
+
+fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
+    let (calendar, place) = (plan.calendar(), place(&plan));
     let options = CreateOptions {
         chain_max: u16::try_from(plan.chain_max).unwrap_or(u16::MAX),
         keep: NonZero::new(plan.keep),
@@ -72,47 +76,78 @@ fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
 }
 
 /// The worst problem of a backup. Empty: it has none.
-fn problem(Outcome { done, unsaved }: &Outcome<Vec<Saved>>) -> String {
+fn problem(Outcome { done, unsaved }: &Outcome<Vec<Saved>>, plan: &BackupPlan) -> String {
     let failed = unsaved.first().map(|first| {
-        let (count, cause) =
-            (unsaved.iter().map(|one| one.sources.len()).sum::<usize>(), describe(&first.cause));
-        match done.len() {
-            0 => cause,
+        let count = unsaved.iter().map(|one| one.sources.len()).sum::<usize>();
+        let start = match done.len() {
+            0 => String::new(),
             saved => format!(
-                "{count} of {} sources have no new point, first {}: {cause}",
+                "{count} of {} sources have no new point, first {}: ",
                 count + saved,
                 first.sources[0]
             ),
-        }
+        };
+        describe(&start, &first.cause, plan)
     });
     let lacking = done.iter().find_map(|Saved { point, .. }| {
+        let problem = format!("the point of {} lacks {}", point.volume, point.missing.as_ref()?);
         // The text of a guest has a remedy for each thing.
-        let remedy = if point.kind == SourceKind::Guest { "" } else { "; move that into the same pool" };
-        Some(format!("the point of {} lacks {}{remedy}", point.volume, point.missing.as_ref()?))
+        Some(match point.kind {
+            SourceKind::Guest => problem,
+            _ => advise(Code::PointPartial, &problem, "move that into the same pool"),
+        })
     });
-    let kept = done.iter().find_map(|one| one.problem.as_ref()).map(describe);
-    failed
-        .or(lacking)
-        .or(kept.map(|cause| format!("it is saved, but older points stay: {cause}")))
-        .unwrap_or_default()
+    let kept = done.iter().find_map(|one| one.problem.as_ref());
+    let kept = kept.map(|cause| describe("it is saved, but older points stay: ", cause, plan));
+    failed.or(lacking).or(kept).unwrap_or_default()
 }
 
-fn describe(error: &TransferError) -> String {
-    format!("error {:?}: {error}", error.code())
+fn describe(start: &str, error: &TransferError, plan: &BackupPlan) -> String {
+    advise(error.code(), &format!("{start}{error}"), &remedy(error, plan))
+}
+
+/// The usual remedies name the variables and options of a command, which a schedule does not have.
+pub fn remedy(error: &TransferError, plan: &BackupPlan) -> String {
+    const NEW: &str = "mount the right disk, or correct the schedule's repository; to use this place from now on, \
+        change the schedule with --new-repository";
+    match (error, error.code()) {
+        (TransferError::Backup(BackupError::LostData { .. }), _) => {
+            "restore that point; or check the data, and save it once with xsan-cli backup create --full"
+                .to_owned()
+        }
+        (_, Code::RepositoryUnusable) if plan.repository.contains("://") => {
+            format!(
+                "check that the nodes reach {}, and that the schedule's key may use the bucket",
+                plan.endpoint
+            )
+        }
+        (_, Code::RepositoryUnusable) => {
+            format!(
+                "check that the node's host has the directory {}, with write access and free space",
+                plan.repository
+            )
+        }
+        (_, Code::RepositoryMissing | Code::RepositoryUnknown) => NEW.to_owned(),
+        (_, Code::PassphraseNeeded) => {
+            "give the schedule the passphrase of its points; to change that, first run \
+            xsan-cli backup create --full with the new one"
+                .to_owned()
+        }
+        (_, code) => code.remedy().to_owned(),
+    }
 }
 
 pub async fn run(surroundings: Surroundings, schedule: BackupSchedule) {
     let (name, appointment) = (schedule.name().to_owned(), schedule.worker.unwrap_or_default().appointment);
-    let client = ControlClient::new(vec![surroundings.control.into()], Options::default());
-    let client = client.with_dialer(Dialer::Node(surroundings.trust.clone()));
-    let (monitor, batch) =
-        (Monitor::new(Arc::new(Log(name.clone()))), batch(schedule.plan.unwrap_or_default(), &surroundings));
+    let (client, plan) = (surroundings.client(), schedule.plan.unwrap_or_default());
+    let (monitor, batch) = (Monitor::new(Arc::new(Log(name.clone()))), batch(plan.clone(), &surroundings));
     // If some sets have succeeded, the backup is not repeated early. Their further points would displace older ones.
     let (point, problem) = match backup::create_batch(&client, &monitor, batch).await {
-        Ok(outcome) => {
-            (outcome.done.first().map(|one| one.point.id.clone()).unwrap_or_default(), problem(&outcome))
-        }
-        Err(error) => (String::new(), describe(&error)),
+        Ok(outcome) => (
+            outcome.done.first().map(|one| one.point.id.clone()).unwrap_or_default(),
+            problem(&outcome, &plan),
+        ),
+        Err(error) => (String::new(), describe("", &error, &plan)),
     };
     tracing::info!(point, problem, "backup schedule {name} has ended a backup");
     let result = BackupResult { name, appointment, point, problem };

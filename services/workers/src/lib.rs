@@ -1,9 +1,10 @@
 //! Runs the transfers and backups that Raft has appointed this process to, and ends them with their appointments.
 //!
-//! `points` serves the workers of peers. xsan-meta runs both.
+//! `points` serves the workers of peers, and `restore` the page. xsan-meta runs all of them.
 
 mod backup;
 pub mod points;
+pub mod restore;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -16,13 +17,16 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use xsan_client::{ControlClient, Options};
 use xsan_common::config::NodeConfig;
 use xsan_common::net::sockets::META_SOCKET;
 use xsan_protocol::error::Retry;
 use xsan_protocol::grpc::Boxed;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::WatchWorkRequest;
+use xsan_protocol::proto::meta_link_client::MetaLinkClient;
 use xsan_protocol::proto::work_client::WorkClient;
+use xsan_rpc::Dialer;
 use xsan_trust::Trust;
 
 /// The control process waits up to 10 s for news, and as long for a leader.
@@ -34,6 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub struct Surroundings {
     pub work: WorkClient<Channel>,
     pub nbd_socket: PathBuf,
+    link: MetaLinkClient<Channel>,
     control: SocketAddr,
     data_dir: PathBuf,
     trust: Trust,
@@ -45,12 +50,19 @@ impl Surroundings {
         let uri = format!("unix://{}", std::path::absolute(cluster.data_dir.join(META_SOCKET))?.display());
         let channel = Endpoint::from_shared(uri).map_err(io::Error::other)?.timeout(CALL_WAIT).connect_lazy();
         Ok(Self {
+            link: MetaLinkClient::new(channel.clone()),
             work: WorkClient::new(channel).max_decoding_message_size(API_MESSAGE_MAX),
             nbd_socket: cluster.nbd_socket(),
             control: SocketAddr::new(cluster.bind_ip, cluster.bind_port),
             data_dir: cluster.data_dir.clone(),
             trust: trust.clone(),
         })
+    }
+
+    /// A client with the rights of this node, which it asks first.
+    fn client(&self) -> ControlClient {
+        ControlClient::new(vec![self.control.into()], Options::default())
+            .with_dialer(Dialer::Node(self.trust.clone()))
     }
 }
 

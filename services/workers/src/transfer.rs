@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 use xsan_client::{Change, Refusal};
+use xsan_protocol::health::advise;
 use xsan_protocol::proto::points_client::PointsClient;
 use xsan_protocol::proto::transfer_order::Volume;
 use xsan_protocol::proto::{
@@ -34,7 +35,7 @@ const ROOM_VALID: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("error {:?}: {}", .0.code(), .0)]
+    #[error("{}", advise(.0.code(), &.0.to_string(), .0.code().remedy()))]
     Local(#[from] TransferError),
     #[error("no node of the peer answers at its metadata.port, usually 9001; check the firewalls")]
     Unreachable,

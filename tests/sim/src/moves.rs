@@ -150,9 +150,10 @@ impl World {
             }
             // A new group might get only wiped stores, and wait for a forced removal. The API refuses such a move.
             None if self.listed_wiped_stores() >= usize::from(self.plan.replica_count) => {}
-            _ => {
-                self.propose(host, Command::SetPolicy(SetPolicy { volume: VOLUME.0, policy, related: true }))
-            }
+            _ => self.propose(
+                host,
+                Command::SetPolicy(SetPolicy { volume: VOLUME.0, policy, related: true, replica_count: 0 }),
+            ),
         }
     }
 
@@ -243,6 +244,7 @@ impl World {
                     volume: VOLUME.0,
                     policy: POLICIES[0].0.to_owned(),
                     related: true,
+                    replica_count: 0,
                 }),
             );
             self.run_for(self.now + SECOND)?;

@@ -52,6 +52,7 @@ impl Site {
 fn guests_return_in_place_and_as_copies() {
     let repository = tempfile::tempdir().unwrap();
     let site = Site::start(&repository);
+    site.shows(2, "xsan-cli libvirt create-pool --pool-name pool --volume-name parent", &["nothing changed"]);
     site.run(1, "yes template | head -c 1M > $P/template");
     site.define_clone("web", IDLE, &["nbd", "vhost-user"]);
     site.run(

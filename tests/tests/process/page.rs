@@ -1,5 +1,7 @@
 //! The web page, in Chromium. With `XSAN_KEEP=1`, the cluster's directory keeps the screenshots.
 
+#[path = "page/backups.rs"]
+mod backups;
 #[path = "page/daily_work.rs"]
 mod daily_work;
 #[path = "page/dry_runs.rs"]
@@ -8,6 +10,8 @@ mod dry_runs;
 mod guests;
 #[path = "page/objects.rs"]
 mod objects;
+#[path = "page/restores.rs"]
+mod restores;
 
 use std::fs;
 use std::path::Path;

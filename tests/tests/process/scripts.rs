@@ -17,24 +17,35 @@ volume create web-1 --size 8MiB --policy gold --durability every-write --if-abse
 volume create web-2 --size 8MiB --if-absent
 volume set web-2 --policy gold
 volume set web-2 --access shared
+volume set web-1 --replica-count 1
 volume qos web-1 --iops-max 900
+volume create pinned --size 8MiB --policy gold --if-absent
+volume qos pinned --iops-max 5000
 snapshot create web-1@base web-2@base --if-absent
 snapshot create --prefix web- --name all --if-absent
 volume clone web-1@base copy --if-absent
 volume resize copy --size 16MiB
 bucket create web-photos --if-absent
 bucket set web-photos --quota 1GiB
+bucket set web-photos --private
+bucket create site --if-absent
+bucket set site --public-read
+bucket set site --versioning on
 fs create home --if-absent
 fs create scratch --if-absent
 policy create plain --replica-count 1 --if-absent
+volume create solo --size 8MiB --if-absent
+volume set solo --policy plain --related
 fs set home --policy plain
 fs snapshot create home@base --if-absent
 user create web --role tenant --prefix web- --gid 7,8 --out DIR/web.xsan --if-absent
 key create app --buckets web-* --access-policy DIR/policy --if-absent
 key import old --access-key old-id --secret-file DIR/secret --if-absent
 webhook set hook http://hook.invalid/ --token-file DIR/secret --if-absent
+webhook set other http://hook.invalid/ --token-file DIR/secret
 quota set web- --provisioned 1GiB
 backup schedule create nightly home: --repository DIR/backups --node node-001 --key-file DIR/secret --if-absent
+backup schedule create weekly solo --repository DIR/backups --node node-001 --key-file DIR/secret --replace
 nvme host add db --nqn nqn.2026-01.com.example:db --network 127.0.0.1 --mutual --if-absent
 nvme export web-1 --host db --if-absent";
 
@@ -55,6 +66,7 @@ snapshot delete web-1@all
 snapshot delete web-2@all
 volume delete web-1
 volume delete web-2
+volume delete pinned
 policy delete gold
 backup schedule delete nightly
 fs delete scratch
@@ -140,6 +152,7 @@ fn the_second_run_of_a_script_changes_nothing_and_says_so() -> Result<()> {
         ensure!(answer.exit_code == Some(1) && error["kind"] == *kind && has_words, "{answer:?}");
     }
     ensure!(secrets()? == first, "a secret was replaced");
+    check(&cluster, "webhook set other http://hook.invalid/", true)?;
     ensure!(check(&cluster, "volume resize copy --size +1M", true)?["size_bytes"] == 17 << 20);
     // The node lists the device under the path of its first addition.
     fs::File::create(file("disk"))?.set_len(256 << 20)?;

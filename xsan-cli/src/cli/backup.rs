@@ -291,8 +291,7 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
         store: given.store,
     };
     if is_guest {
-        // For other users than root, libvirt would start a daemon of their own.
-        let uri = std::env::var("LIBVIRT_DEFAULT_URI").unwrap_or_else(|_| "qemu:///system".to_owned());
+        let uri = backup::libvirt_uri();
         return Ok(show::restored_guest(
             &backup::restore_guest(client, &monitor(), options, &uri).await?,
             as_json,

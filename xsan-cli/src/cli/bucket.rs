@@ -56,13 +56,13 @@ pub enum BucketCommand {
         #[command(flatten)]
         options: super::loss::AcceptOptions,
     },
-    /// Change the quota of a bucket, the access to it, or the policy of its object store
+    /// Change the quota or the versioning of a bucket, the access to it, or the policy of its object store
     #[command(
         after_help = "Examples:\n  xsan-cli bucket set site --public-read\n  xsan-cli bucket set photos --quota 500GiB\n  \
         xsan-cli bucket set photos --policy gold --dry-run\n  xsan-cli bucket set photos --policy gold\n\n\
         If the policy asks for other replicas or devices, the data moves there while clients use it."
     )]
-    #[command(group = ArgGroup::new("change").required(true).multiple(true).args(["policy", "public_read", "private", "quota", "remove_access_policy"]))]
+    #[command(group = ArgGroup::new("change").required(true).multiple(true).args(["policy", "public_read", "private", "quota", "versioning", "remove_access_policy"]))]
     Set {
         /// Name of the bucket
         name: String,
@@ -123,6 +123,9 @@ pub struct Rules {
     /// Most bytes of its objects, earlier versions and unfinished uploads together, or the word off
     #[arg(long, value_name = "SIZE", value_parser = values::quota)]
     quota: Option<u64>,
+    /// Whether deleted and replaced objects stay as earlier versions. off suspends that, and keeps the present ones
+    #[arg(long, value_name = "on|off", value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    versioning: Option<bool>,
     /// Remove the policy that S3 has set, for example one that locks every key out
     #[arg(long)]
     remove_access_policy: bool,
@@ -198,10 +201,13 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
         }
         BucketCommand::Set { name, rules, policy: None, .. } => {
             let status = client.get_bucket(&name).await.about("bucket", &name)?;
-            client.require_level(FeatureLevel::BUCKET_RULES, &format!("bucket {name}")).await?;
+            // A node of release 0.4.0 would ignore the versioning.
+            let level = rules.versioning.map_or(FeatureLevel::BUCKET_RULES, |_| FeatureLevel::RESTORES);
+            client.require_level(level, &format!("bucket {name}")).await?;
             let change = ChangeBucketRequest {
                 is_public: (rules.public_read || rules.private).then_some(rules.public_read),
                 quota_bytes: rules.quota,
+                keeps_versions: rules.versioning,
                 removes_access_policy: rules.remove_access_policy,
                 ..ChangeBucketRequest::default()
             };

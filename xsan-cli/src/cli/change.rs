@@ -164,6 +164,15 @@ pub fn with_changed(view: impl serde::Serialize, is_changed: bool) -> Value {
     view
 }
 
+/// The output of such a command, as JSON or as text.
+pub fn reported(view: impl serde::Serialize, text: String, is_changed: bool, as_json: bool) -> String {
+    match (as_json, is_changed) {
+        (true, _) => format!("{:#}", with_changed(view, is_changed)),
+        (false, true) => text,
+        (false, false) => say_unchanged(&text),
+    }
+}
+
 /// Adds a field to the JSON object of an output, or to each object of its list, unless that has the field.
 fn with_field(shown: Shown, field: &str, value: impl Fn(&Value) -> Option<Value>) -> Shown {
     let Ok(mut all) = serde_json::from_str::<Value>(&shown.text) else { return shown };

@@ -67,7 +67,7 @@ pub async fn run(client: &ControlClient, command: LibvirtCommand, as_json: bool)
     match command {
         LibvirtCommand::CreatePool { pool_name, volume_name, directory, overcommit } => {
             let path = std::path::absolute(directory).map_err(Failure::System)?.join(&pool_name);
-            let parent = create(client, &pool_name, &volume_name, &path, overcommit).await?;
+            let (parent, is_changed) = create(client, &pool_name, &volume_name, &path, overcommit).await?;
             let pool = client.list_pool(&pool_name, "").await?;
             let created = json!({
                 "pool": pool_name,
@@ -81,7 +81,7 @@ pub async fn run(client: &ControlClient, command: LibvirtCommand, as_json: bool)
                 ("Size limit", format!("{} (volume {volume_name})", limit_text(&parent, &pool))),
                 ("Directory", path.display().to_string()),
             ];
-            Ok(if as_json { format!("{created:#}") } else { facts(&lines) })
+            Ok(super::change::reported(created, facts(&lines), is_changed, as_json))
         }
         LibvirtCommand::ListPools => {
             let mut pools = Vec::new();
@@ -111,27 +111,32 @@ pub async fn run(client: &ControlClient, command: LibvirtCommand, as_json: bool)
 }
 
 /// Creates a pool in the cluster and at this host's libvirt. After a failure, a new pool is gone again.
+///
+/// Also returns whether anything has changed.
 async fn create(
     client: &ControlClient,
     pool: &str,
     volume: &str,
     path: &Path,
     overcommit_percent: Option<u32>,
-) -> Result<Volume, Failure> {
+) -> Result<(Volume, bool), Failure> {
     let earlier =
         client.get_volume(volume).await.about("volume", volume)?.volume.unwrap_or_default().libvirt_pool;
     let parent = client.serve_pool(volume, pool).await.about("volume", volume)?;
     let define = async {
+        let mut is_changed = earlier != pool;
         if let Some(percent) = overcommit_percent {
+            is_changed |= client.list_pool(pool, "").await?.overcommit_percent.unwrap_or(100) != percent;
             client.set_overcommit(pool, percent).await?;
         }
-        client.define_pool(pool, &path.display().to_string()).await
+        let was_defined = client.ensure_pool(pool, &path.display().to_string()).await;
+        was_defined.map(|was_defined| is_changed || !was_defined)
     };
     let defined = define.await;
     if defined.is_err() && earlier != pool && client.serve_pool(volume, &earlier).await.is_err() {
         note(format_args!("note: the cluster still has pool {pool}; repeat the command, or delete the pool"));
     }
-    defined.map(|()| parent).about("libvirt pool", pool)
+    defined.map(|is_changed| (parent, is_changed)).about("libvirt pool", pool)
 }
 
 fn limit_text(parent: &Volume, pool: &ListPoolReply) -> String {

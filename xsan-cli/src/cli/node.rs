@@ -87,7 +87,7 @@ pub enum NodeCommand {
         #[arg(value_enum, ignore_case = true)]
         choice: Vote,
     },
-    /// Estimate how much data would move to a new node. To join a node, use xsan-node --join-cluster
+    /// Estimate how much data would move to a new node. To join a node, run xsan-cli join on its host
     #[command(
         after_help = "Example:\n  xsan-cli node join --dry-run --capacity 4TiB --failure-domain rack-2"
     )]

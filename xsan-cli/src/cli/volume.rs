@@ -8,6 +8,8 @@ use xsan_client::view::volume::{InfoView, list_json};
 use xsan_client::{ControlClient, once_closed};
 use xsan_common::config::size::Size;
 use xsan_common::logging::output::note;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::limits::REPLICAS_MAX;
 use xsan_protocol::proto::{ResizeVolumeRequest, SeparateVolumeRequest, SetVolumePolicyRequest, Volume};
 use xsan_transfer::VolumeProperties;
 use xsan_transfer::diff::{ExportOptions, ImportOptions};
@@ -93,13 +95,14 @@ pub enum VolumeCommand {
         /// New name
         new_name: String,
     },
-    /// Give a volume another policy, with all its values, or decide which clients may open it
+    /// Give a volume another policy with all its values, or another replica count, or decide which clients may open it
     #[command(
         after_help = "Examples:\n  xsan-cli volume set vm-1 --policy gold --dry-run\n  \
-        xsan-cli volume set vm-1 --policy gold\n  xsan-cli volume set vm-1 --access exclusive\n\n\
+        xsan-cli volume set vm-1 --policy gold\n  xsan-cli volume set vm-1 --replica-count 3\n  xsan-cli volume set vm-1 --access exclusive\n\n\
         Limits and durability change at once. If the policy asks for other replicas or devices,\n\
         the data moves there while clients use it. volume info shows where it moves.",
-        group(ArgGroup::new("any property").required(true).multiple(true).args(["policy", "access", "replica_count"]))
+        group(ArgGroup::new("any property").required(true).multiple(true).args(["policy", "access", "replica_count"])),
+        group(ArgGroup::new("place").multiple(true).args(["policy", "replica_count"]))
     )]
     Set {
         #[command(flatten)]
@@ -110,11 +113,11 @@ pub enum VolumeCommand {
         /// Which clients may open the volume
         #[arg(long, value_enum, ignore_case = true)]
         access: Option<Access>,
-        // No call changes the count alone. The option exists to name the way.
-        #[arg(long, hide = true)]
+        /// Number of replicas, in place of that of its policy
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=REPLICAS_MAX as i64))]
         replica_count: Option<u8>,
-        /// Also give the policy to all volumes that share data with the volume, such as clones
-        #[arg(long, requires = "policy")]
+        /// Also give the policy or the count to all volumes that share data with the volume, such as clones
+        #[arg(long, requires = "place")]
         related: bool,
         /// Change nothing. Only show the volume as it would be, what would move, and the snapshots that would end early
         #[arg(long, conflicts_with = "access")]
@@ -352,16 +355,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 once_closed(|| client.rename_volume(&name, &new_name)).await.about("volume", &name)?;
             Ok(describe_changed(client, &volume, as_json, "renamed").await)
         }
-        VolumeCommand::Set { name, replica_count: Some(count), .. } => Err(Failure::Host {
-            code: xsan_protocol::error::Code::Unsupported,
-            object: format!("volume {}", name.get()),
-            message: "its replica count changes only with its policy".to_owned(),
-            remedy: format!(
-                "run xsan-cli policy create POLICY --replica-count {count}, then xsan-cli volume set {} --policy POLICY",
-                name.get()
-            ),
-        }),
-        VolumeCommand::Set { name, policy: None, access, .. } => {
+        VolumeCommand::Set { name, policy: None, replica_count: None, access, .. } => {
             let access = access.map_or(0, Access::number);
             let volume = once_closed(|| client.set_volume_access(name.get(), access))
                 .await
@@ -382,9 +376,21 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             }
             Ok(describe_changed(client, &volume, as_json, "taken over").await)
         }
-        VolumeCommand::Set { name, policy: Some(policy), access, related, dry_run, schedule, .. } => {
-            let name = name.get().to_owned();
-            let request = SetVolumePolicyRequest { name, policy, dry_run, related, ..Default::default() };
+        VolumeCommand::Set { name, policy, replica_count, access, related, dry_run, schedule } => {
+            let (name, policy) = (name.get().to_owned(), policy.unwrap_or_default());
+            // A node of release 0.4.0 would ignore the count.
+            if replica_count.is_some() {
+                client.require_level(FeatureLevel::OWN_COUNTS, "--replica-count").await?;
+            }
+            let replica_count = replica_count.map_or(0, u32::from);
+            let request = SetVolumePolicyRequest {
+                name,
+                policy,
+                dry_run,
+                related,
+                replica_count,
+                ..Default::default()
+            };
             match dry_run {
                 true => set::plan(client, request, schedule, as_json).await,
                 false => set::change(client, request, access, schedule, as_json).await,

@@ -47,13 +47,11 @@ pub async fn run(client: &ControlClient, command: WebhookCommand, as_json: bool)
                 url,
                 token: token_file.as_deref().map(secret::read).transpose()?.unwrap_or_default(),
             };
-            client.set_webhook(webhook.clone()).await.about("webhook", &webhook.name)?;
+            let is_unchanged =
+                client.ensure_webhook(webhook.clone()).await.about("webhook", &webhook.name)?;
             let view = WebhookView::of(&webhook);
-            Ok(if as_json {
-                json(view)
-            } else {
-                format!("webhook {} set; buckets name it as {}", view.name, view.arn)
-            })
+            let text = format!("webhook {} set; buckets name it as {}", view.name, view.arn);
+            Ok(super::change::reported(view, text, !is_unchanged, as_json))
         }
         WebhookCommand::List => {
             let webhooks = client.list_webhooks().await?;

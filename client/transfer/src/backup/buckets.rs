@@ -50,6 +50,12 @@ async fn find_mark(bucket: &Bucket) -> Result<Option<String>, TransferError> {
     Ok(if !key.is_empty() && has(bucket, &key).await? { Some(key) } else { None })
 }
 
+/// Whether a restore of a bucket has not ended. Fails if the bucket is missing.
+pub async fn is_incomplete(client: &xsan_client::ControlClient, name: &str) -> Result<bool, TransferError> {
+    client.get_bucket(name).await?;
+    Ok(find_mark(&xsan_client::ObjectClient::new(client).bucket(name)).await?.is_some())
+}
+
 async fn has(bucket: &Bucket, key: &str) -> Result<bool, TransferError> {
     Ok(bucket.list(key, "", 1).await?.objects.pop().is_some_and(|object| object.key == key))
 }

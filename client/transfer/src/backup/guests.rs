@@ -23,7 +23,8 @@ use super::point::{PartWriter, Point};
 use super::repository::Repository;
 use crate::error::backup::{BackupError, Damage};
 use crate::error::{About, TransferError};
-pub use restore::{RestoredGuest, RestoredImage, restore_guest};
+pub use restore::{RestoredGuest, RestoredImage, plan_restore, restore_guest};
+pub use virsh::libvirt_uri;
 
 /// The node waits for its record, and then for libvirtd.
 const DESCRIBE_WAIT: Duration = Duration::from_secs(20);

@@ -1,11 +1,11 @@
 //! Lists and verifies the points of a repository. It needs no cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xsan_protocol::error::Code;
 
 use super::chunks::read_tree;
-use super::point::{Catalog, Point, added_since, exists};
+use super::point::{Catalog, Point, added_since, count_points, exists};
 use super::repository::{Place, Repository};
 use super::{buckets, files, now_unix_ms, source};
 use crate::error::TransferError;
@@ -42,6 +42,15 @@ pub struct PointState {
 pub async fn list(monitor: &Monitor, place: &Place, volume: Option<&str>) -> Result<Listing, TransferError> {
     let (monitor, place, volume) = (monitor.clone(), place.clone(), volume.map(str::to_owned));
     unblocked(move || read(&monitor, &place, volume.as_deref(), false)).await
+}
+
+/// Returns each source with the number of its points. It reads no file, so it is fast in a large repository.
+pub async fn list_sources(
+    monitor: &Monitor,
+    place: &Place,
+) -> Result<BTreeMap<String, usize>, TransferError> {
+    let (monitor, place) = (monitor.clone(), place.clone());
+    unblocked(move || count_points(&Repository::open(&monitor, &place)?)).await
 }
 
 /// Like [`list`], but checks every byte. It marks damaged points, so that no backup builds on them.

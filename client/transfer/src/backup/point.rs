@@ -16,6 +16,7 @@
 
 mod catalog;
 
+use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Write};
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -150,6 +151,29 @@ fn folder(volume: &str) -> String {
         _ => format!("={byte:02X}"),
     };
     volume.bytes().enumerate().map(encode).collect()
+}
+
+/// The volume of a folder. `None`: no backup has made that folder.
+fn volume_of(name: &str) -> Option<String> {
+    let mut parts = name.split('=');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8(bytes).ok().filter(|volume| folder(volume) == name)
+}
+
+/// Counts the points of each volume, by the names of their files.
+pub fn count_points(repository: &Repository) -> Result<BTreeMap<String, usize>, TransferError> {
+    let mut counts = BTreeMap::new();
+    for (name, _) in repository.list(None)?.iter().filter(|(name, _)| is_point(name)) {
+        if let Some(volume) = name.split('/').next().and_then(volume_of) {
+            *counts.entry(volume).or_default() += 1;
+        }
+    }
+    Ok(counts)
 }
 
 /// The start of the names of all files of a point.

@@ -5,18 +5,19 @@
 use tokio::sync::mpsc;
 use xsan_client::{Change, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{CreateBucketRequest, Durability, TaskKind};
 
 use super::point::{Catalog, OwnValues, Point, exists, marking};
 use super::repository::{Place, Repository};
-use super::{buckets, files, now_unix_ms, source};
+use super::{buckets, files, guests, now_unix_ms, source};
 use crate::error::TransferError;
 use crate::error::backup::{BackupError, Damage, RepositoryError};
 use crate::job::{self, Job, unblocked};
 use crate::monitor::{Meter, Monitor, Stage};
 use crate::properties::{VolumeProperties, has_policy};
 use crate::saved::{PointInfo, SourceKind};
-use crate::writer::Writer;
+use crate::writer::{Writer, is_incomplete};
 
 pub const CHANGES_QUEUED: usize = 8;
 
@@ -70,6 +71,58 @@ pub async fn restore(
     monitor: &Monitor,
     options: RestoreOptions,
 ) -> Result<Restored, TransferError> {
+    let (repository, chain, lacks) = open_chain(client, monitor, &options).await?;
+    let point = chain.last().expect("a chain has its point");
+    // The future is large, and a caller's debug build copies it on the stack.
+    let work = Box::pin(restore_chain(client, monitor, &repository, &chain, &options));
+    let name = while_reading(monitor, &repository, point, work).await?;
+    Ok(Restored { name, point: PointInfo::of(point), lacks })
+}
+
+/// The result of a dry run of a restore.
+pub struct RestorePlan {
+    pub point: PointInfo,
+    /// That of the new volume, file system or bucket. `None`: the default.
+    pub policy: Option<String>,
+    /// An earlier restore has left a volume or bucket with the name incomplete. Otherwise the name must be free.
+    pub continues: bool,
+    /// That of a guest, as it was saved.
+    pub definition: Option<String>,
+}
+
+/// Checks that the point of a restore has all its files, and that a guest fits this host. It changes nothing.
+///
+/// The caller checks the name of a new volume, file system or bucket, by a dry run of its creation.
+pub fn plan_restore<'a>(
+    client: &'a ControlClient,
+    monitor: &'a Monitor,
+    options: RestoreOptions,
+) -> Boxed<'a, Result<RestorePlan, TransferError>> {
+    Box::pin(async move {
+        if source::guest(&options.volume).is_some() {
+            return guests::plan_restore(client, monitor, options).await;
+        }
+        let (_, chain, _) = open_chain(client, monitor, &options).await?;
+        let point = chain.last().expect("a chain has its point");
+        let name = options.name.as_deref().unwrap_or(&point.volume);
+        let continues = match SourceKind::of(&point.volume) {
+            SourceKind::Volume => client.get_volume(name).await.is_ok_and(|status| is_incomplete(&status)),
+            SourceKind::Bucket => {
+                buckets::is_incomplete(client, source::bucket(name).unwrap_or(name)).await.unwrap_or(false)
+            }
+            _ => false,
+        };
+        let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
+        Ok(RestorePlan { point: PointInfo::of(point), policy, continues, definition: None })
+    })
+}
+
+/// Returns the repository, the points to apply, and the volumes that the last one lacks.
+async fn open_chain(
+    client: &ControlClient,
+    monitor: &Monitor,
+    options: &RestoreOptions,
+) -> Result<(Repository, Vec<Point>, Vec<String>), TransferError> {
     let repository = Repository::open(monitor, &options.place)?;
     let (own_monitor, reader, wanted) = (monitor.clone(), repository.clone(), options.clone());
     let cluster = client.cluster_status().await?.cluster_id;
@@ -79,10 +132,7 @@ pub async fn restore(
         let (volume, id) = (&point.volume, &point.id);
         monitor.note(format_args!("{volume} is an overlay, so its disk also needs {base}@{id}"));
     }
-    // The future is large, and a caller's debug build copies it on the stack.
-    let work = Box::pin(restore_chain(client, monitor, &repository, &chain, &options));
-    let name = while_reading(monitor, &repository, point, work).await?;
-    Ok(Restored { name, point: PointInfo::of(point), lacks })
+    Ok((repository, chain, lacks))
 }
 
 /// Keeps `--keep` from deleting a point during the work.

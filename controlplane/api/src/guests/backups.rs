@@ -1,6 +1,4 @@
 //! Describes a guest to its backup, and takes the snapshots of that backup while the guest is frozen.
-//!
-//! No call defines a restored guest. A definition can name any file of its host, so each caller would be root there.
 
 use std::time::Duration;
 

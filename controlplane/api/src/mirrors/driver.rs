@@ -208,7 +208,12 @@ async fn keep_stepping(context: Context, id: u64) {
                 Ok(false) => String::new(),
                 Err(ApiError::Refused(refusal)) if refusal.code != Code::Busy => {
                     let prefix = format!("mirror {}: ", mirror.name);
-                    bounded(refusal.message.strip_prefix(&prefix).unwrap_or(&refusal.message))
+                    let problem = refusal.message.strip_prefix(&prefix).unwrap_or(&refusal.message);
+                    match refusal.code {
+                        // Its text has the remedy.
+                        Code::MirrorRefused => bounded(problem),
+                        code => bounded(&xsan_protocol::health::advise(code, problem, code.remedy())),
+                    }
                 }
                 Err(_) => mirror.problem.clone(),
             };

@@ -107,7 +107,9 @@ struct Findings(Vec<(Check, proto::Finding)>);
 
 impl Findings {
     fn add(&mut self, check: Check, object: String, message: String) {
-        self.add_with_remedy(check, object, message, check.remedy());
+        let (problem, advice) = xsan_protocol::health::split_advice(&message);
+        let remedy = Vec::from_iter(advice.into_iter().chain([check.remedy()])).join("; ");
+        self.add_with_remedy(check, object, problem.to_owned(), &remedy);
     }
 
     fn add_with_remedy(&mut self, check: Check, object: String, message: String, remedy: &str) {

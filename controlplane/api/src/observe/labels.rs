@@ -94,7 +94,12 @@ mod tests {
         state.apply(&Command::CreatePolicy(base()));
         assert_eq!(findings(&state), [], "it has the values of the policy");
         state.apply(&Command::ChangePolicy(PolicyChange { snapshots: hourly(), ..base() }));
-        state.apply(&Command::SetPolicy(SetPolicy { volume: 2, policy: "secrt".into(), related: false }));
+        state.apply(&Command::SetPolicy(SetPolicy {
+            volume: 2,
+            policy: "secrt".into(),
+            related: false,
+            replica_count: 0,
+        }));
         assert_eq!(findings(&state), []);
         state.apply(&sample::add_file_system("home", "secrt"));
         assert_eq!(findings(&state), []);

@@ -225,6 +225,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         guests: state.guests().of(volume.id).map(|guest| guest.name().to_owned()).collect(),
         absent_clients: state.clients().absent(volume).map(|client| state.describe_client(client)).collect(),
         policy_is_label: state.has_label(volume),
+        own_values: state.own_values(volume.id),
         home: pool.home.and_then(|node| Some(state.map().nodes.get(&node)?.name.clone())).unwrap_or_default(),
         used_bytes: None,
         saved_bytes: None,

@@ -119,8 +119,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let name = &change.name;
-        let before =
-            self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.clone() })?;
+        let before = self.policy_named(name)?;
         let policy = self.with_rooms(changed(&before, change, self.feature_level())?, change.per_domain)?;
         let followers: Vec<VolumeId> = self.followers(name).map(|volume| volume.id).collect();
         if policy == before {
@@ -192,10 +191,57 @@ impl ClusterState {
         command: &SetPolicy,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        let (id, name, related) = (VolumeId(command.volume), command.policy.as_str(), command.related);
-        let policy =
-            self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })?;
-        self.give_policy(id, &policy, related, touched)
+        if command.replica_count != 0 && self.feature_level() >= FeatureLevel::OWN_COUNTS {
+            return self.set_replica_count(command, touched);
+        }
+        let policy = self.policy_named(&command.policy)?;
+        self.give_policy(VolumeId(command.volume), &policy, command.related, touched)
+    }
+
+    fn policy_named(&self, name: &str) -> Result<Policy, StateError> {
+        self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })
+    }
+
+    /// Like `set_policy`, with a count of the volume's own. Without a policy, its other values stay.
+    fn set_replica_count(&mut self, command: &SetPolicy, touched: &mut Touched) -> Result<Reply, StateError> {
+        let (id, keeps_values) = (VolumeId(command.volume), command.policy.is_empty());
+        let replica_count = u8::try_from(command.replica_count).unwrap_or(u8::MAX);
+        let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
+        if usize::from(replica_count) > REPLICAS_MAX {
+            return Err(StateError::ReplicaCountInvalid { replica_count });
+        } else if keeps_values && !self.volumes.get(id).follows_policy {
+            let problem = "it follows no policy that could place its replicas; also give --policy".to_owned();
+            return Err(StateError::CatalogInvalid { what: "volume", name: volume.name.clone(), problem });
+        }
+        let policy = self.policy_named(if keeps_values { &volume.policy } else { &command.policy })?;
+        let min_replicas = if policy.replica_count == replica_count { policy.min_replicas } else { 0 };
+        let policy = Policy { replica_count, min_replicas, ..policy };
+        self.place_under(id, &policy, command.related, touched, |state, id, touched| {
+            let before = (state.map.volumes[&id].clone(), state.volumes.get(id));
+            if !keeps_values {
+                state.follow(id, &policy, &mut Touched::default());
+            }
+            state.volumes.edit(id).own_replica_count = true;
+            if before != (state.map.volumes[&id].clone(), state.volumes.get(id)) {
+                touched.volumes.insert(id);
+            }
+        })
+    }
+
+    /// The names of the values that a change of a volume's policy leaves as they are.
+    pub fn own_values(&self, id: VolumeId) -> Vec<String> {
+        let VolumePrivate { own_replica_count, own_durability, own_limits: limits, .. } =
+            self.volumes.get(id);
+        let all = [
+            ("replica_count", own_replica_count),
+            ("durability", own_durability),
+            ("iops_max", limits.iops_max.is_some()),
+            ("iops_burst", limits.iops_burst.is_some()),
+            ("rate_max", limits.rate_max.is_some()),
+            ("rate_burst", limits.rate_burst.is_some()),
+            ("iops_min", limits.iops_min.is_some()),
+        ];
+        all.into_iter().filter(|(_, is_own)| *is_own).map(|(name, _)| name.to_owned()).collect()
     }
 
     pub(super) fn give_policy(
@@ -204,6 +250,18 @@ impl ClusterState {
         policy: &Policy,
         related: bool,
         touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        self.place_under(id, policy, related, touched, |state, id, touched| state.follow(id, policy, touched))
+    }
+
+    /// Moves a volume to the place that a policy asks for. `mark` gets it, and each other one that the change covers.
+    fn place_under(
+        &mut self,
+        id: VolumeId,
+        policy: &Policy,
+        related: bool,
+        touched: &mut Touched,
+        mark: impl Fn(&mut Self, VolumeId, &mut Touched),
     ) -> Result<Reply, StateError> {
         self.check_is_volume(id)?;
         let named = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
@@ -222,7 +280,7 @@ impl ClusterState {
                 )?;
             }
             for id in if related { family } else { vec![*id] } {
-                self.follow(id, policy, touched);
+                mark(self, id, touched);
             }
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
@@ -237,6 +295,8 @@ impl ClusterState {
         let is_earlier = self.volumes.earlier(volume.id).is_some_and(|earlier| earlier.policy == policy.name);
         let kept = if is_earlier { &self.map.pools[&self.origin(volume)] } else { pool };
         let replica_count = match policy.replica_count {
+            // It may be moving to a new count of its own.
+            _ if keeps_count && self.feature_level() >= FeatureLevel::OWN_COUNTS => pool.replica_count,
             _ if keeps_count => kept.replica_count,
             0 => kept.replica_count.max(replicas_min(policy.erasure)),
             count => count,

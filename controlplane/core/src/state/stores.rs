@@ -193,7 +193,10 @@ impl ClusterState {
             return Err(StateError::StoreShared { name: store.name.clone(), buckets });
         }
         let (data, metadata) = (VolumeId(store.data_volume), VolumeId(store.metadata_volume));
-        self.set_policy(&SetPolicy { volume: data.0, policy: set.policy.clone(), related: true }, touched)?;
+        self.set_policy(
+            &SetPolicy { volume: data.0, policy: set.policy.clone(), related: true, replica_count: 0 },
+            touched,
+        )?;
         // One move ends long before the other. A policy without a replica count would then give them different ones.
         self.move_beside(metadata, data, touched)?;
         let policy = self.policies.get(&set.policy).expect("the data volume has got it");

@@ -11,7 +11,7 @@ use super::fields::Fields;
 use crate::caller::{Caller, Failure};
 
 /// The fields that can name an existing thing.
-const FIELDS: [&str; 6] = ["name", "snapshot", "volume", "bucket", "host", "node"];
+const FIELDS: [&str; 7] = ["name", "snapshot", "volume", "bucket", "host", "node", "schedule"];
 
 /// For each field, an id for each kind of thing with that name. Ids are texts, because JavaScript would round them.
 pub type Identities = BTreeMap<String, BTreeMap<String, String>>;

@@ -7,14 +7,14 @@ use serde_json::json;
 use xsan_client::view::bucket::NewKeyView;
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{self, AccessKey, MetaProcess};
 use xsan_s3_rights::Policy;
-use xsan_trust::audit::Begun;
 
 use super::fields::invalid;
 use super::{Action, Outcome};
 use crate::caller::{Caller, Failure, call};
-use crate::transfers::Wanted;
+use crate::transfers::{Wanted, find_value};
 
 /// S3 refuses a longer validity.
 const SHARE_MS_MAX: u64 = 7 * 86_400_000;
@@ -23,31 +23,42 @@ pub(super) async fn gateways(caller: &Caller) -> Result<Vec<MetaProcess>, Failur
     Ok(call!(caller, ListGateways, proto::ListGatewaysRequest {}).gateways)
 }
 
-/// Records the user of a change. The service sees only this node.
-async fn audit(action: &Action, call: &str, request: String) -> Begun {
-    action.caller.context.security.audit.begin(&action.caller.identify(), call, &request).await
-}
-
 pub(super) async fn change_bucket(mut action: Action) -> Outcome {
     let request = proto::ChangeBucketRequest {
         name: action.fields.text("name")?,
         is_public: action.fields.optional("is_public")?,
         quota_bytes: action.fields.limit_bytes("quota")?,
-        removes_access_policy: false,
+        removes_access_policy: action.fields.flag("remove_access_policy")?,
+        keeps_versions: action.fields.optional("versioning")?,
     };
     let bucket = action.caller.bucket("ChangeBucket", &request.name).await?;
+    let (state, name) = (action.caller.context.handle.state(), &request.name);
+    // A node of release 0.4.0 would ignore the field.
+    if request.keeps_versions.is_some() && state.feature_level() < FeatureLevel::RESTORES {
+        return Err(Failure::new(
+            Code::UpgradeUnfinished,
+            "until the upgrade is finished, only S3 changes versioning",
+        ));
+    }
     if action.is_trial() {
-        bucket.usage().await?;
-        if request.is_public == Some(true)
-            && action.caller.context.handle.state().catalog().blocks_public_access
-        {
+        let has_siblings =
+            state.catalog().bucket(name).is_some_and(|one| one.conflicts() == proto::Conflicts::Vector);
+        if bucket.usage().await?.has_object_lock && request.keeps_versions == Some(false) {
+            return Err(invalid(&format!("bucket {name}"), &"has object lock, which needs versioning"));
+        } else if has_siblings && request.keeps_versions == Some(true) {
+            return Err(invalid(
+                &format!("bucket {name}"),
+                &"has the rule vector, and so siblings instead of versions",
+            ));
+        }
+        if request.is_public == Some(true) && state.catalog().blocks_public_access {
             let problem =
                 "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
             return Err(Failure::new(Code::InvalidArgument, format!("bucket {}: {problem}", request.name)));
         }
     }
     action.for_real().await?;
-    let audited = audit(&action, "ChangeBucket", format!("{request:?}")).await;
+    let audited = action.audit("ChangeBucket", format!("{request:?}")).await;
     let result = bucket.change(request).await;
     audited.end(result.as_ref().err().map(|error| error.code()));
     result?;
@@ -64,7 +75,7 @@ pub(super) async fn delete_bucket(mut action: Action) -> Outcome {
         }
     }
     action.for_real().await?;
-    let audited = audit(&action, "DeleteBucket", format!("name: {name:?}")).await;
+    let audited = action.audit("DeleteBucket", format!("name: {name:?}")).await;
     let result = bucket.delete_bucket().await;
     audited.end(result.as_ref().err().map(|error| error.code()));
     result?;
@@ -82,6 +93,18 @@ pub(super) async fn delete(mut action: Action) -> Outcome {
     action.for_real().await?;
     bucket.delete(&key, &[]).await?;
     Ok(json!({ "deleted": key }))
+}
+
+pub(super) async fn undelete(mut action: Action) -> Outcome {
+    let (name, key) = (action.fields.text("bucket")?, action.fields.text("key")?);
+    let bucket = action.caller.bucket("UndeleteObject", &name).await?;
+    let found = find_value(&bucket, &key, |value| !value.is_delete_marker).await?;
+    let missing =
+        || Failure::new(Code::VersionNotFound, format!("the bucket has kept no version of object {key}"));
+    found.ok_or_else(missing)?;
+    action.for_real().await?;
+    bucket.undelete(&key).await?;
+    Ok(json!({ "undeleted": key }))
 }
 
 /// Returns the address from which the browser saves the object.
@@ -143,7 +166,7 @@ pub(super) async fn share(mut action: Action) -> Outcome {
     let bucket = bucket.ok_or_else(|| Failure::new(Code::ServiceAbsent, "no node serves S3"))?;
     action.for_real().await?;
     let request = format!("bucket: {name:?}, key: {key:?}, signer: {signer:?}, expires_ms: {expires_ms}");
-    audit(&action, "ShareObject", request).await.end(None);
+    action.audit("ShareObject", request).await.end(None);
     let credentials = rusty_s3::Credentials::new(access.access_key, access.secret_key);
     let url = bucket.get_object(Some(&credentials), &key).sign(Duration::from_millis(expires_ms));
     Ok(json!({ "url": url.as_str(), "expires_unix_ms": unix_ms() + expires_ms }))

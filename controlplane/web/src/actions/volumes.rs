@@ -43,7 +43,7 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         policy: action.fields.or_default("policy")?,
         related: action.fields.flag("related")?,
         dry_run: action.is_trial(),
-        delete_snapshots: Vec::new(),
+        ..Default::default()
     };
     let reply = change!(action, SetVolumePolicy, request);
     let plan = PlanView::of(&reply.volume.unwrap_or_default(), reply.moves.as_ref());

@@ -115,9 +115,19 @@ type Bucket = Stored &
     node: string | null;
     versioning: string | null;
     is_public: boolean | null;
+    has_access_policy: boolean | null;
+    has_object_lock: boolean | null;
   };
 type StoredObject = { key: string; size_bytes: number; modified_unix_ms: number };
-type Version = StoredObject & { version: string; is_delete_marker: boolean };
+type Version = StoredObject & { id: string; version: string; is_delete_marker: boolean };
+type ObjectDetails = Record<'etag' | 'writer' | 'acl', string> &
+  Record<'is_compliance' | 'has_legal_hold' | 'is_sealed', boolean> &
+  Record<'headers' | 'tags', [string, string][]> & {
+    checksum: string | null;
+    part_count: number;
+    locked_until_unix_ms: Maybe;
+  };
+type BucketRules = { access_policy: string; rules: string[]; lock: { days: number; is_compliance: boolean } | null };
 type Cursor = { after: string; after_version?: string | null };
 type Mount = { node: string; mount_point: string | null; open_files: number; locks: number };
 type Files = Stored & { node: string | null; file_count: Maybe; used_bytes: Maybe; clients: Mount[] | null };
@@ -161,6 +171,32 @@ type Backup = Periodic &
     all: boolean;
     point: string | null;
   };
+type Schedule = Backup &
+  Record<'at_ms' | 'late_after_ms' | 'chain_max' | 'keep_daily' | 'keep_weekly' | 'keep_monthly', number> &
+  Record<'endpoint' | 'region' | 'access_key' | 'ca_bundle', string> & {
+    node: string | null;
+    keep: Maybe;
+    is_encrypted: boolean;
+  };
+type SourceKind = 'volume' | 'file system' | 'bucket' | 'guest';
+type Point = Record<'point' | 'schedule' | 'not_frozen', string> &
+  Record<'created_unix_ms' | 'size_bytes' | 'stored_bytes', number> & {
+    kind: SourceKind;
+    is_encrypted: boolean;
+    is_restorable: boolean;
+    lacks: string[];
+  };
+type Saved = {
+  node: string;
+  sources: { name: string; kind: SourceKind; point_count: number }[];
+  points: Point[];
+  problems: string[];
+};
+type Restore = Record<'name' | 'node' | 'definition', string> & {
+  is_running: boolean;
+  continues: boolean;
+  notes: string[];
+};
 type Peer = { name: string; addresses: string[]; answer_us: Maybe; problem: string | null };
 
 type Speed = { bytes_per_second: number; rate_is_measured: boolean };
@@ -222,6 +258,8 @@ type Answers = {
   buckets: Rows<Bucket>;
   objects: { folders: string[]; objects: StoredObject[]; next: Cursor | null };
   versions: { versions: Version[]; next: Cursor | null };
+  details: Version & { details: ObjectDetails };
+  bucket_rules: BucketRules;
   file_systems: Rows<Files>;
   file_snapshots: FileSnapshot[];
   users: User[];
@@ -229,6 +267,8 @@ type Answers = {
   keys: AccessKey[];
   nvme: { hosts: NvmeHost[]; exports: NvmeExport[] };
   mirrors: { mirrors: Mirror[]; backups: Backup[] };
+  schedule: Schedule | null;
+  points: Saved;
   peers: Peer[];
   tasks: Task[];
   events: { events: ClusterEvent[]; silent_nodes: string[] };

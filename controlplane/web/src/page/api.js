@@ -1,7 +1,8 @@
 // Requests to the node that has served the page, with the user's ticket.
 // The ticket stays in this tab. It is no cookie, so no other site can make the browser send it.
 
-// Longer than any wait of a node for other nodes. The longest change is the format of a disk.
+// Longer than any wait of a node for other nodes.
+// The longest change is the format of a disk; a list of points may take as long.
 const READ_TIMEOUT_MS = 25000;
 const CHANGE_TIMEOUT_MS = 140000;
 
@@ -34,6 +35,9 @@ export const continueAt = (page, hash) =>
 /** Makes the view ask for its sources again at once. */
 export const refresh = () => dispatchEvent(new Event('changed'));
 
+/** Makes it ask for its costly sources too. */
+export const outdate = () => dispatchEvent(new Event('outdated')) && refresh();
+
 /**
  * Gives a caught error its type. It has no `number` unless it is the node's answer.
  * @param {unknown} error
@@ -57,7 +61,7 @@ const address = (path, query) =>
  */
 async function request(url, action) {
   const headers = { 'Content-Type': 'application/json', ...(ticket() && { Authorization: `Bearer ${ticket()}` }) };
-  const signal = AbortSignal.timeout(action ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS);
+  const signal = AbortSignal.timeout(action || url.startsWith('api/points') ? CHANGE_TIMEOUT_MS : READ_TIMEOUT_MS);
   const { isDone, answer } = await fetch(url, {
     headers,
     signal,

@@ -4,15 +4,16 @@ import { continueAt, forgetTicket, get, isTenant, refusal, session, takeTicket, 
 import { timeOfDay } from './format.js';
 import { access } from './views/access.js';
 import { audit } from './views/audit.js';
+import { backups, points, schedule } from './views/backups.js';
 import { bucket, buckets, versions } from './views/buckets.js';
 import { events } from './views/events.js';
 import { files, fs } from './views/files.js';
 import { guest, guests } from './views/guests.js';
+import { mirrors } from './views/mirrors.js';
 import { node, nodes } from './views/nodes.js';
 import { nvme } from './views/nvme.js';
 import { overview } from './views/overview.js';
 import { policies } from './views/policies.js';
-import { backups, mirrors } from './views/protection.js';
 import { tasks } from './views/tasks.js';
 import { volume } from './views/volume.js';
 import { volumes } from './views/volumes.js';
@@ -32,7 +33,7 @@ const SECTIONS = [
   ['File systems', { files, fs }],
   ['Policies', { policies }],
   ['NVMe hosts', { nvme }],
-  ['Backups', { backups }, seesAll],
+  ['Backups', { backups, schedule, points }, seesAll],
   ['Mirrors', { mirrors }, seesAll],
   ['Access', { access }],
   ['Tasks', { tasks }],
@@ -181,8 +182,14 @@ function run(view, signal) {
   };
   for (const event of ['changed', 'resize']) addEventListener(event, drawSoon, { signal });
   for (const [path, query] of Object.entries({ status: {}, ...view.sources })) {
+    const source = /** @type {keyof Answers} */ (path);
+    let isFresh = false;
+    addEventListener('outdated', () => (isFresh = false), { signal });
     follow(signal, async () => {
-      const [result] = await Promise.allSettled([get(/** @type {keyof Answers} */ (path), query)]);
+      if (isFresh) return;
+      isFresh = view.costly?.includes(source) ?? false;
+      const [result] = await Promise.allSettled([get(source, query)]);
+      isFresh &&= result.status === 'fulfilled';
       const [answer, error] = result.status === 'fulfilled' ? [result.value] : [undefined, refusal(result.reason)];
       if (signal.aborted) return;
       if (error?.number === CREDENTIALS_NEEDED) return showLogin(error);

@@ -11,6 +11,8 @@ type View = {
   head?: Content;
   /** The paths that are asked again and again, with their queries. `status` always is. */
   sources?: { [Path in keyof Answers]?: Query };
+  /** Sources that are costly for the node. They are asked again only after a failure, or after `outdate`. */
+  costly?: (keyof Answers)[];
   /** Returns nothing while the answers that it needs are missing. */
   render: (answers: Partial<Answers>) => Content;
 };
@@ -28,6 +30,8 @@ type Field = {
   value?: string;
   /** The value that applies now. The field is left out while it has this one. */
   present?: string;
+  /** Its value in the request if the user deletes the present one. Without it, the field is left out then. */
+  cleared?: unknown;
   /** A text that the user must continue. */
   start?: string;
   hint?: string;
@@ -48,8 +52,10 @@ type Question<T> = {
   fields?: Field[];
   /** The part of the request that the user does not enter. */
   given?: Record<string, unknown>;
-  /** The words behind the program, without the flags of the fields. An empty field has its name in capitals here. */
-  command: (texts: Record<string, string>) => string[];
+  /** Repeats the request, and the command, with each of these parts. */
+  each?: object[];
+  /** The words behind the program, without the flags of the fields. In `texts`, an empty field has its name in capitals. */
+  command: (texts: Record<string, string>, typed: Record<string, string>) => string[];
   /** Default: xsan-cli. */
   program?: string;
   /** The label of the button that makes the change. Default: that of the button that has opened the dialog. */

@@ -6,7 +6,7 @@ import { percent } from './format.js';
 /** @typedef {Record<string, string | number | boolean | Nothing | ((event: never) => unknown)>} Attributes */
 
 /** The elements with handlers, and the handlers that `show` carries over to one that stays. */
-const INTERACTIVE = 'button, details, figure';
+const INTERACTIVE = 'button, details, figure, input[type=checkbox]';
 const HANDLERS = ['onclick', 'ontoggle', 'onpointermove', 'onpointerleave', 'onkeydown', 'onblur'];
 
 /** @type {(content: Content) => Node[]} */
@@ -65,6 +65,9 @@ function update(present, next) {
   for (const name of present.getAttributeNames()) if (!next.hasAttribute(name)) present.removeAttribute(name);
   for (const { name, value } of next.attributes)
     if (present.getAttribute(name) !== value) setAttribute(present, name, value);
+  // After a click, the attribute no longer changes the tick.
+  if (present instanceof HTMLInputElement && present.type === 'checkbox')
+    present.checked = next.hasAttribute('checked');
   show(present, [...next.childNodes]);
 }
 
@@ -134,6 +137,12 @@ export const tiles = (pairs) =>
 export const hashOf = (view, argument) => `#${view}/${encodeURIComponent(argument)}`;
 /** @type {(view: string, argument: string, text?: string) => HTMLElement} */
 export const link = (view, argument, text = argument) => h('a', { href: hashOf(view, argument) }, text);
+
+/** @param {Periodic} row A mirror, or a schedule of backups. */
+export function periodicState({ state, problem }) {
+  const [what, remedy] = problem?.split('; what to do: ') ?? [];
+  return [badge(state), what && note(what), remedy && note(`What to do: ${remedy}`)];
+}
 
 /** @param {Refusal} error */
 export const failure = ({ number, message, remedy }) =>

@@ -1,13 +1,17 @@
-//! The objects of a bucket, one folder at a time, and their versions. Like their data, their names need a ticket.
+//! The objects of a bucket, one folder at a time, their versions, and its rules. Like the data, they need a ticket.
 
 use axum::Json;
+use prost::Message;
 use serde::Deserialize;
 use serde_json::json;
 use xsan_client::view::id;
+use xsan_meta_core::proto::{BucketRecord, Value};
+use xsan_protocol::error::Code;
 use xsan_protocol::proto::{SavedValue, ValueCursor};
 
-use super::{Answer, ROWS_MAX};
-use crate::caller::{Caller, Query};
+use super::{Answer, Named, ROWS_MAX};
+use crate::caller::{Caller, Failure, Query};
+use crate::transfers::{find_value, record, version_in_s3};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -55,14 +59,60 @@ pub async fn versions(caller: Caller, Query(range): Query<Range>) -> Answer {
     let bucket = caller.bucket("ListValues", &range.bucket).await?;
     let after = ValueCursor { key: range.after, version: range.after_version };
     let page = bucket.list_values(&range.prefix, Some(after), ROWS_MAX as u32).await?;
-    let view = |value: &SavedValue| {
-        json!({
-            "key": value.key, "version": id(value.id), "size_bytes": value.size_bytes,
-            "modified_unix_ms": value.modified_unix_ms, "is_delete_marker": value.is_delete_marker,
-        })
-    };
     let next = page.next.map(
         |next| json!({ "after": next.key, "after_version": next.version.map(|number| number.to_string()) }),
     );
-    Ok(Json(json!({ "versions": Vec::from_iter(page.values.iter().map(view)), "next": next })))
+    Ok(Json(json!({ "versions": Vec::from_iter(page.values.iter().map(version)), "next": next })))
+}
+
+fn version(value: &SavedValue) -> serde_json::Value {
+    json!({
+        "key": value.key, "id": id(value.id), "size_bytes": value.size_bytes,
+        "version": version_in_s3(value),
+        "modified_unix_ms": value.modified_unix_ms, "is_delete_marker": value.is_delete_marker,
+    })
+}
+
+#[derive(Deserialize)]
+pub struct Wanted {
+    bucket: String,
+    key: String,
+    /// Absent: the current value.
+    id: Option<String>,
+}
+
+pub async fn details(caller: Caller, Query(Wanted { bucket, key, id: wanted }): Query<Wanted>) -> Answer {
+    let bucket = caller.bucket("ListValues", &bucket).await?;
+    let found =
+        find_value(&bucket, &key, |value| wanted.as_ref().is_none_or(|wanted| id(value.id) == *wanted))
+            .await?;
+    let missing = || Failure::new(Code::ObjectNotFound, format!("object {key} was deleted"));
+    let value = found.filter(|value| !value.is_delete_marker).ok_or_else(missing)?;
+    let Value { attributes, checksum, part_count, .. } = record(&value);
+    let (mut view, attributes) = (version(&value), attributes.unwrap_or_default());
+    view["details"] = json!({
+        "etag": value.etag,
+        "checksum": checksum.map(|one| format!("{} {}", one.algorithm, one.value)),
+        "part_count": part_count,
+        "writer": attributes.client_id,
+        "headers": Vec::from_iter(attributes.headers),
+        "tags": Vec::from_iter(attributes.tags.into_iter().map(|tag| (tag.key, tag.value))),
+        "acl": attributes.acl,
+        "locked_until_unix_ms": attributes.retention.map(|retention| retention.until_unix_ms),
+        "is_compliance": attributes.retention.is_some_and(|retention| retention.is_compliance),
+        "has_legal_hold": attributes.has_legal_hold,
+        "is_sealed": attributes.sealing.is_some(),
+    });
+    Ok(Json(view))
+}
+
+/// The settings of a bucket that S3 has made.
+pub async fn rules(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
+    let saved = caller.bucket("SaveBucket", &name).await?.saved().await?;
+    let lock = BucketRecord::decode(&saved.record[..]).unwrap_or_default().lock;
+    Ok(Json(json!({
+        "access_policy": saved.access_policy,
+        "rules": saved.rules,
+        "lock": lock.map(|lock| json!({ "days": lock.days, "is_compliance": lock.is_compliance })),
+    })))
 }

@@ -62,6 +62,7 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
         rules: restore::rules(&record),
         counters: vec![counts.counters.values().sum(), counts.values, counts.earlier_values],
         has_access_policy: publicity::has_policy(&record),
+        access_policy: publicity::policy(&record),
         record: record.encode_to_vec(),
     })
 }

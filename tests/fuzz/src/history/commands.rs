@@ -279,8 +279,9 @@ impl History {
             }
             _ => Command::SetPolicy(SetPolicy {
                 volume: self.volume()?.id.0,
-                policy: name,
+                policy: if self.below(4) == 0 { String::new() } else { name },
                 related: self.coin(),
+                replica_count: if self.coin() { 0 } else { self.below(5) },
             }),
         })
     }

@@ -144,9 +144,12 @@ impl World {
         Some(match kind {
             10 => sample::add_bucket(&own.word(&["logs", "mail", "news", "video", "music", "texts"]), "", ""),
             11 => Command::SetAccess(SetAccess { volume, access: own.below(3) as i32 }),
-            12 if site == 0 => {
-                Command::SetPolicy(SetPolicy { volume, policy: "secret".into(), related: true })
-            }
+            12 if site == 0 => Command::SetPolicy(SetPolicy {
+                volume,
+                policy: "secret".into(),
+                related: true,
+                replica_count: 0,
+            }),
             13 => Command::RenameVolume(RenameVolume { volume, name: own.word(&["a", "b", "v2", "pool/f"]) }),
             14 => {
                 let volumes =

@@ -33,14 +33,24 @@ const DAY: [&str; 18] = [
     "delete_policy name=gold",
 ];
 
-struct Page {
+pub(super) struct Page {
     url: String,
     ticket: String,
 }
 
 impl Page {
+    pub fn of(cluster: &Cluster, index: usize, user: &str) -> Self {
+        let [_, ticket] = link(cluster, user);
+        Self { url: format!("https://{}/api/action", cluster.node(index).web()), ticket }
+    }
+
+    /// `path` follows `/api/`.
+    pub fn get(&self, path: &str) -> Value {
+        serde_json::from_str(&ask(&self.url.replace("action", path), Some(&self.ticket), None).1).unwrap()
+    }
+
     /// Sends the action and the texts of a line, and the further fields of `action`.
-    fn act(&self, line: &str, mut action: Value) -> Value {
+    pub fn act(&self, line: &str, mut action: Value) -> Value {
         for (field, text) in line.split(' ').map(|word| word.split_once('=').unwrap_or(("action", word))) {
             action[field] = text.into();
         }
@@ -48,7 +58,7 @@ impl Page {
     }
 
     /// Checks that the dry run and the change have the same error, and returns its number.
-    fn twice(&self, line: &str, mut more: Value) -> Value {
+    pub fn twice(&self, line: &str, mut more: Value) -> Value {
         let [tried, made] = [true, false].map(|dry_run| {
             more["dry_run"] = dry_run.into();
             self.act(line, more.clone())["error"].take()
@@ -64,8 +74,7 @@ fn dry_runs_foretell_their_changes_and_bind_them_to_their_things() -> Result<()>
         NodeOptions { security: Security::Secure, file_size: "512MiB".into(), ..NodeOptions::one_shard() };
     let cluster = Cluster::start_with(1, options)?;
     cluster.run("policy set default --replica-count 1")?;
-    let [_, ticket] = link(&cluster, "admin");
-    let page = Page { url: format!("https://{}/api/action", cluster.node(0).web()), ticket };
+    let page = Page::of(&cluster, 0, "admin");
     let disk = cluster.directory().join("disk");
     File::create(&disk)?.set_len(256 << 20)?;
     let add = format!("add_device node=node-001 media=ssd path={}", disk.display());
@@ -126,9 +135,7 @@ fn dry_runs_foretell_their_changes_and_bind_them_to_their_things() -> Result<()>
     cluster.run(&format!("object put photos/one {}", local.display()))?;
     let delete = "delete_object bucket=photos key=one";
     ensure!(page.twice(delete, json!({ "modified_unix_ms": 1 })) == Code::NameReused.number());
-    let listed: Value = serde_json::from_str(
-        &ask(&page.url.replace("action", "objects?bucket=photos"), Some(&page.ticket), None).1,
-    )?;
+    let listed = page.get("objects?bucket=photos");
     ensure!(
         page.twice(delete, json!({ "modified_unix_ms": listed["objects"][0]["modified_unix_ms"] })).is_null()
     );

@@ -13,13 +13,13 @@ use super::daily_work::{DIALOG, confirm, prepare, visit};
 use super::photograph;
 use crate::protection::{Lab, STOP_NODE};
 
-const IDLE: &str = "/usr/bin/virt-install --memory 64 --vcpus 1";
+pub(super) const IDLE: &str = "/usr/bin/virt-install --memory 64 --vcpus 1";
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const GUESTS: &str = "table[aria-label=Guests]";
 const TCP: (&str, &str) = ("libvirtd connects by", "tcp");
 
 /// Brings the page of the first host out of its network namespace, through a Unix socket. Returns its address.
-fn relay(lab: &Lab) -> Result<String> {
+pub(super) fn relay(lab: &Lab) -> Result<String> {
     let (socket, listener) = (lab.network.directory.join("page"), TcpListener::bind("127.0.0.1:0")?);
     let (path, address) = (socket.display(), format!("https://{}", listener.local_addr()?));
     lab.run(1, &format!("socat UNIX-LISTEN:{path},fork TCP:192.168.1.11:9080 > /dev/null 2>&1 &"))?;
@@ -40,7 +40,7 @@ fn relay(lab: &Lab) -> Result<String> {
 }
 
 /// `options` choose the credentials of `xsan-cli`.
-fn sign_in(browser: &Browser, lab: &Lab, address: &str, options: &str) -> Result<()> {
+pub(super) fn sign_in(browser: &Browser, lab: &Lab, address: &str, options: &str) -> Result<()> {
     let page: Value = serde_json::from_str(&lab.run(1, &format!("xsan-cli {options} --json page"))?)?;
     let ticket = page["ticket"].as_str().context("the cluster is open")?;
     browser.open(&format!("{address}/#ticket={ticket}&guests"))?;

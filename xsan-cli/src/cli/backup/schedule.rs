@@ -14,7 +14,7 @@ use xsan_protocol::proto::{BackupPlan, ListBackupSchedulesReply};
 use xsan_transfer::backup;
 
 use super::{Periods, Place, Sources};
-use crate::cli::change::compare;
+use crate::cli::change::{compare, reported};
 use crate::cli::mirror::milliseconds;
 use crate::cli::transfer::{monitor, s3_settings};
 use crate::cli::values;
@@ -263,12 +263,11 @@ pub async fn run(client: &ControlClient, command: ScheduleCommand, as_json: bool
                 client.require_level(FeatureLevel::WHOLE_COPIES, &format!("backup schedule {name}")).await?;
             }
             let reply = client.set_backup_schedule(plan, replaces).await.about("backup schedule", &name)?;
-            match reply.schedules.first().filter(|_| as_json) {
-                Some(schedule) => json(ScheduleView::of(schedule, reply.unix_ms)),
-                None => format!(
-                    "backup schedule {name} is set; xsan-cli backup schedule run {name} waits for its first backup"
-                ),
-            }
+            let view = ScheduleView::of(&reply.schedules.first().cloned().unwrap_or_default(), reply.unix_ms);
+            let text = format!(
+                "backup schedule {name} is set; xsan-cli backup schedule run {name} waits for its first backup"
+            );
+            reported(view, text, !reply.is_unchanged, as_json)
         }
         ScheduleCommand::List => list(&client.list_backup_schedules().await?, as_json),
         ScheduleCommand::Run { name } => return run_now(client, &name, as_json).await,

@@ -15,7 +15,7 @@ use xsan_client::view::volume::InfoView;
 use xsan_client::{ControlClient, ObjectClient};
 use xsan_protocol::error::Code;
 use xsan_protocol::objects::file_system_of;
-use xsan_protocol::proto::{GuestDisk, TenantQuota};
+use xsan_protocol::proto::{GuestDisk, TenantQuota, VolumeStatus};
 use xsan_transfer::TransferError;
 use xsan_transfer::backup::RepositoryError;
 
@@ -113,6 +113,11 @@ impl State {
         Self { view: value(view), settings: Some(format!("{settings:?}")) }
     }
 
+    /// For a thing with secrets, or with a part on this host. Its command says whether it has changed.
+    fn of_view(view: impl Serialize) -> Self {
+        Self { view: value(view), settings: None }
+    }
+
     fn hidden_if(self, is_hidden: bool) -> Self {
         Self { settings: self.settings.filter(|_| !is_hidden), ..self }
     }
@@ -172,14 +177,15 @@ impl Change<'_> {
         Ok(match self.thing {
             Thing::Volume => {
                 let (status, map) = (client.get_volume(name).await?, client.get_map_of_nodes().await?);
-                let own = status.volume.clone().unwrap_or_default();
-                let policy = (&own.policy, status.policy_is_label, own.compression, own.priority);
-                let values = (own.size_bytes, own.durability, own.limits, own.access);
-                let place = (own.pool, own.cloned_from, own.is_leaving, !status.moving_to.is_empty());
-                Some(
-                    State::new(InfoView::of(&status, &map), (policy, values, place))
-                        .hidden_if(self.has("related")),
-                )
+                let mut settings = vec![volume_settings(&status)];
+                if self.has("related") {
+                    let lineage = |one: &VolumeStatus| one.volume.as_ref().map(|volume| volume.lineage);
+                    let all = client.list_volumes().await?;
+                    settings.extend(
+                        all.iter().filter(|one| lineage(one) == lineage(&status)).map(volume_settings),
+                    );
+                }
+                Some(State::new(InfoView::of(&status, &map), settings))
             }
             // Only the command knows the volumes that it selects.
             Thing::Snapshots if !name.contains('@') => None,
@@ -191,17 +197,21 @@ impl Change<'_> {
             }
             Thing::Bucket => {
                 let view = BucketView::of(&client.get_bucket(name).await?);
-                let mut rules = None;
+                let (mut rules, mut is_hidden) = (None, false);
                 // A new policy must not wait for the service of the store.
                 if self.verb == Verb::Set && !self.arguments.contains_id("policy") {
                     let usage = ObjectClient::new(client).bucket(name).usage().await?;
-                    rules = Some((usage.quota_bytes, usage.is_public, usage.has_access_policy));
+                    // A node of release 0.4.0 has no checksum.
+                    is_hidden =
+                        usage.access_checksum.is_none() && (self.has("private") || self.has("public_read"));
+                    rules = Some((
+                        usage.quota_bytes,
+                        usage.versioning,
+                        usage.access_checksum,
+                        usage.has_access_policy,
+                    ));
                 }
-                // No reply says which objects are public, or whether their ACLs are blocked.
-                Some(
-                    State::new(&view, (&view.policy, rules))
-                        .hidden_if(self.has("private") || self.has("public_read")),
-                )
+                Some(State::new(&view, (&view.policy, rules)).hidden_if(is_hidden))
             }
             Thing::FileSystem => {
                 let store = client.get_file_system(name).await?;
@@ -213,14 +223,8 @@ impl Change<'_> {
             }
             Thing::Schedule => {
                 let reply = client.list_backup_schedules().await?;
-                reply.schedules.iter().find(|one| one.name() == name).map(|one| {
-                    let has_keys = one.plan.as_ref().is_some_and(|plan| !plan.access_key.is_empty());
-                    State::new(
-                        ScheduleView::of(one, reply.unix_ms),
-                        (&one.plan, one.is_encrypted, &one.former),
-                    )
-                    .hidden_if(self.has("replace") && (has_keys || one.is_encrypted))
-                })
+                let found = reply.schedules.iter().find(|one| one.name() == name);
+                found.map(|one| State::of_view(ScheduleView::of(one, reply.unix_ms)))
             }
             Thing::Mirror | Thing::Members => {
                 let status = client.get_mirror(name).await?;
@@ -252,9 +256,7 @@ impl Change<'_> {
             }
             Thing::Webhook => {
                 let all = client.list_webhooks().await?;
-                // No reply has its token.
-                let found = all.iter().find(|one| one.name == name);
-                found.map(|one| State::new(WebhookView::of(one), ()).hidden_if(true))
+                all.iter().find(|one| one.name == name).map(|one| State::of_view(WebhookView::of(one)))
             }
             Thing::Host => {
                 let status = client.get_nvme_host(name, false).await?;
@@ -301,12 +303,11 @@ impl Change<'_> {
             Thing::Pool => {
                 let pool = client.list_pool(name, "").await?;
                 let percent = pool.overcommit_percent.unwrap_or(100);
-                // No reply says whether the libvirt of this host knows it.
                 let view = pool
                     .parents
                     .first()
                     .map(|one| json!({ "volume": one.name, "overcommit_percent": percent }));
-                view.map(|view| State::new(view, ()).hidden_if(true))
+                view.map(State::of_view)
             }
             Thing::Guest => {
                 let status = client.get_guest(name).await?.status.unwrap_or_default();
@@ -330,6 +331,13 @@ impl Change<'_> {
             _ => None,
         })
     }
+}
+
+fn volume_settings(status: &VolumeStatus) -> String {
+    let own = status.volume.clone().unwrap_or_default();
+    let policy = (&own.policy, status.policy_is_label, &status.own_values, own.compression, own.priority);
+    let values = (own.size_bytes, own.durability, own.limits, own.access);
+    format!("{:?}", (policy, values, (own.pool, own.cloned_from, own.is_leaving, &status.moving_to)))
 }
 
 async fn disks(client: &ControlClient, vm: &str) -> Result<Vec<GuestDisk>, Failure> {

@@ -70,7 +70,9 @@ pub async fn map(client: &ControlClient, options: MapOptions, as_json: bool) -> 
     }
     order_shutdown();
     let (device, export) = (mapped.device.display().to_string(), ExportView::all(&mapped.host).next());
-    Ok(if as_json { json(serde_json::json!({ "device": device, "export": export })) } else { device })
+    // Scripts read the text as a path.
+    let view = serde_json::json!({ "device": device, "export": export, "changed": !mapped.is_unchanged });
+    Ok(if as_json { json(view) } else { device })
 }
 
 pub async fn unmap(

@@ -38,7 +38,7 @@ pub async fn plan(
 /// Names the effect on the files of a pool, if the volume is its parent.
 fn note_files(reply: &xsan_protocol::proto::SetVolumePolicyReply, verb: &str) {
     if !reply.files.is_empty() {
-        note(format_args!("note: these files {verb} the policy too: {}", reply.files.join(", ")));
+        note(format_args!("note: these files {verb} the change too: {}", reply.files.join(", ")));
     }
     if !reply.other_files.is_empty() {
         let files = reply.other_files.join(", ");

@@ -15,12 +15,14 @@ use xsan_protocol::proto::HoldMode;
 
 use super::compare::has_content;
 use super::definition::{self, Target};
-use super::virsh::Virsh;
+use super::virsh::{Virsh, libvirt_uri};
 use super::{Content, Image, refusal};
 use crate::backup::packing::sha256;
 use crate::backup::point::{Point, marking};
 use crate::backup::repository::Repository;
-use crate::backup::restore::{RestoreOptions, choose_policy, find_chain, restore_volume, while_reading};
+use crate::backup::restore::{
+    RestoreOptions, RestorePlan, choose_policy, find_chain, restore_volume, while_reading,
+};
 use crate::backup::source;
 use crate::error::backup::{BackupError, Damage};
 use crate::error::{About, TransferError};
@@ -66,6 +68,8 @@ struct Restore<'a> {
     content: &'a Content,
     name: &'a str,
     uuid: String,
+    /// It only makes the checks that read no volume.
+    is_dry: bool,
 }
 
 /// Restores the guest `options.volume`, and does not start it. The client's first address must be this host's node.
@@ -74,31 +78,51 @@ struct Restore<'a> {
 pub fn restore_guest<'a>(
     client: &'a ControlClient,
     monitor: &'a Monitor,
-    mut options: RestoreOptions,
+    options: RestoreOptions,
     libvirt_uri: &'a str,
 ) -> Boxed<'a, Result<RestoredGuest, TransferError>> {
-    Box::pin(async move {
-        let (host, repository) = (client.only_at(None), &Repository::open(monitor, &options.place)?);
-        options.volume = format!("{GUEST_MARK}{}", source::guest(&options.volume).unwrap_or(&options.volume));
-        client.require_level(FeatureLevel::GUESTS, "--guest").await?;
-        let cluster = client.cluster_status().await?.cluster_id;
-        let (own_monitor, reader, wanted, own) =
-            (monitor.clone(), repository.clone(), options.clone(), cluster.clone());
-        let (point, content) = &unblocked(move || {
-            let point =
-                find_chain(&own_monitor, &reader, &wanted, &own)?.0.pop().expect("a chain has its point");
-            let content = marking(&own_monitor, &reader, &point, Content::read(&reader, &point))?;
-            Ok::<_, TransferError>((point, content))
-        })
-        .await?;
-        let name = options.name.as_deref().unwrap_or(&content.name);
-        let uuid = match name == content.name {
-            true => content.uuid.clone(),
-            false => uuid_from(&format!("{cluster} {} {name}", point.name())),
-        };
-        let restore = Restore { client, monitor, repository, options: &options, point, content, name, uuid };
-        while_reading(monitor, repository, point, Box::pin(restore.run(&host, libvirt_uri))).await
+    Box::pin(async move { Ok(run(client, monitor, options, libvirt_uri, false).await?.0) })
+}
+
+pub async fn plan_restore(
+    client: &ControlClient,
+    monitor: &Monitor,
+    options: RestoreOptions,
+) -> Result<RestorePlan, TransferError> {
+    let (guest, definition) = run(client, monitor, options, &libvirt_uri(), true).await?;
+    Ok(RestorePlan { point: guest.point, policy: None, continues: false, definition: Some(definition) })
+}
+
+/// Also returns the saved definition.
+async fn run(
+    client: &ControlClient,
+    monitor: &Monitor,
+    mut options: RestoreOptions,
+    libvirt_uri: &str,
+    is_dry: bool,
+) -> Result<(RestoredGuest, String), TransferError> {
+    let (host, repository) = (client.only_at(None), &Repository::open(monitor, &options.place)?);
+    options.volume = format!("{GUEST_MARK}{}", source::guest(&options.volume).unwrap_or(&options.volume));
+    client.require_level(FeatureLevel::GUESTS, "--guest").await?;
+    let cluster = client.cluster_status().await?.cluster_id;
+    let (own_monitor, reader, wanted, own) =
+        (monitor.clone(), repository.clone(), options.clone(), cluster.clone());
+    let (point, content) = &unblocked(move || {
+        let point = find_chain(&own_monitor, &reader, &wanted, &own)?.0.pop().expect("a chain has its point");
+        let content = marking(&own_monitor, &reader, &point, Content::read(&reader, &point))?;
+        Ok::<_, TransferError>((point, content))
     })
+    .await?;
+    let name = options.name.as_deref().unwrap_or(&content.name);
+    let uuid = match name == content.name {
+        true => content.uuid.clone(),
+        false => uuid_from(&format!("{cluster} {} {name}", point.name())),
+    };
+    let restore =
+        Restore { client, monitor, repository, options: &options, point, content, name, uuid, is_dry };
+    let work = Box::pin(restore.run(&host, libvirt_uri));
+    let guest = if is_dry { work.await } else { while_reading(monitor, repository, point, work).await };
+    Ok((guest?, content.definition.clone()))
 }
 
 /// A UUID of version 8, which is free for such uses.
@@ -149,6 +173,17 @@ impl Restore<'_> {
             Some(format!("{}/{file}", directories.get(pool)?))
         };
         let steps = self.plan(&path_of).await?;
+        let (name, uuid) = (self.name, self.uuid.as_str());
+        let result = |images| RestoredGuest {
+            name: name.to_owned(),
+            uuid: uuid.to_owned(),
+            node: node.node.clone(),
+            point: PointInfo::of(self.point),
+            images,
+        };
+        if self.is_dry {
+            return Ok(result(Vec::new()));
+        }
         for Step { image, chain, head } in steps.iter().filter(|step| step.image.is_new) {
             let volume = (image.volume.as_str(), head.clone());
             restore_volume(self.client, self.monitor, self.repository, chain, self.options, volume).await?;
@@ -165,7 +200,6 @@ impl Restore<'_> {
         {
             sockets.insert(volume.clone(), host.open_vhost(volume).await.about("volume", volume)?);
         }
-        let (name, uuid) = (self.name, self.uuid.as_str());
         let target = Target { name, uuid, volumes, files, sockets: &sockets, nbd_socket: &node.nbd_socket };
         let (xml, dropped) = definition::restored(self.content, &target).map_err(invalid)?;
         for disk in dropped {
@@ -181,8 +215,7 @@ impl Restore<'_> {
         // The copy may have taken hours, and libvirt replaces a definition without a word.
         self.check_absent(&virsh).await?;
         virsh.define(&xml).await?;
-        let (name, uuid, point) = (name.to_owned(), uuid.to_owned(), PointInfo::of(self.point));
-        Ok(RestoredGuest { name, uuid, node: node.node, point, images })
+        Ok(result(images))
     }
 
     /// Refuses a name or a UUID that a guest of any host has.
@@ -335,6 +368,13 @@ impl Restore<'_> {
         if !may_share && !volume.contains('/') && !when_closed(self.client, volume).await?.attached.is_empty()
         {
             return Ok(None);
+        }
+        if self.is_dry {
+            let other = if may_share && !image.is_written { "makes another one" } else { "is refused" };
+            self.monitor.note(format_args!(
+                "volume {volume} exists; unless it has the saved content, the restore {other}"
+            ));
+            return Ok(Some(false));
         }
         let disk = OpenVolume::open(self.client, volume).await?;
         let is_equal = has_content(&disk, self.repository, chain, head.clone()).await;

@@ -1,4 +1,4 @@
-//! Runs `virsh` with the rights of the caller. A definition can name any file of its host, so no node installs it.
+//! Runs `virsh` with the rights of this process. A definition can name any file of its host.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -8,6 +8,12 @@ use xsan_protocol::error::Code;
 use super::refusal;
 use crate::error::TransferError;
 use crate::job::unblocked;
+
+/// The address of the libvirt of this host.
+pub fn libvirt_uri() -> String {
+    // For other users than root, libvirt would start a daemon of their own.
+    std::env::var("LIBVIRT_DEFAULT_URI").unwrap_or_else(|_| "qemu:///system".to_owned())
+}
 
 /// The libvirt of this host.
 pub struct Virsh<'a> {

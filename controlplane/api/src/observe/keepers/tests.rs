@@ -66,7 +66,7 @@ fn moved(state: &ClusterState, data: u32, parity: u32) -> ClusterState {
     let policy =
         proto::PolicyChange { name: "new".into(), replica_count: Some(3), erasure, ..Default::default() };
     after.apply(&Command::CreatePolicy(policy));
-    let set = SetPolicy { volume: vm(state).id.0, policy: "new".into(), related: false };
+    let set = SetPolicy { volume: vm(state).id.0, policy: "new".into(), related: false, replica_count: 0 };
     let reply = after.apply(&Command::SetPolicy(set)).0;
     assert!(matches!(reply, Reply::Volume(_)), "{reply:?}");
     after
@@ -343,6 +343,7 @@ fn tiered_move(nodes_with_disks: &[u32]) -> (ClusterState, ClusterState, Lineage
         volume: volume.id.0,
         policy: "code".into(),
         related: false,
+        replica_count: 0,
     }));
     (state, after, volume.lineage)
 }
@@ -427,7 +428,8 @@ fn the_blocks_of_an_emptied_group_with_a_code_stay_lost() {
     let (reply, _) = state.apply(&Command::ReconfigureGroups([change].into_iter().collect()));
     assert!(vm(&state).has_lost_blocks && state.refuses_lost_blocks(vm(&state).lineage), "{reply:?}");
     assert_eq!(vm(&state).lost_groups, [id]);
-    let back = SetPolicy { volume: vm(&state).id.0, policy: "default".into(), related: true };
+    let back =
+        SetPolicy { volume: vm(&state).id.0, policy: "default".into(), related: true, replica_count: 0 };
     let (reply, _) = state.apply(&Command::SetPolicy(back));
     assert!(matches!(&reply, Reply::Refused(refusal) if refusal.code == Code::BlocksLost), "{reply:?}");
 }

@@ -39,7 +39,12 @@ fn destination<'a>(state: &'a ClusterState, name: &str) -> &'a Pool {
 fn set_policy(state: &mut ClusterState, name: &str, policy: &str, related: bool) -> Reply {
     run(
         state,
-        Command::SetPolicy(SetPolicy { volume: volume(state, name).id.0, policy: policy.into(), related }),
+        Command::SetPolicy(SetPolicy {
+            volume: volume(state, name).id.0,
+            policy: policy.into(),
+            related,
+            replica_count: 0,
+        }),
     )
 }
 

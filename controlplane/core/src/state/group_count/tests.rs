@@ -138,7 +138,12 @@ fn another_policy_gets_the_groups_that_its_own_volumes_need() {
     create(&mut state, "small", 1 << 30, "");
     assert_eq!(groups_of(&state, "small"), 4096);
     for (name, policy) in [("large", "bulk"), ("small", "two")] {
-        let set = SetPolicy { volume: volume(&state, name).id.0, policy: policy.into(), related: false };
+        let set = SetPolicy {
+            volume: volume(&state, name).id.0,
+            policy: policy.into(),
+            related: false,
+            replica_count: 0,
+        };
         state.apply(&Command::SetPolicy(set));
     }
     assert_eq!(["large", "small"].map(|name| groups_of(&state, name)), [4096, 256]);

@@ -45,7 +45,14 @@ fn near(locality: Locality) -> PolicyChange {
 
 fn set_policy(state: &mut ClusterState, name: &str, policy: &str) -> Reply {
     let volume = volume(state, name).id.0;
-    state.apply(&Command::SetPolicy(SetPolicy { volume, policy: policy.into(), related: false })).0
+    state
+        .apply(&Command::SetPolicy(SetPolicy {
+            volume,
+            policy: policy.into(),
+            related: false,
+            replica_count: 0,
+        }))
+        .0
 }
 
 fn move_home(state: &mut ClusterState, name: &str, home: u32) -> bool {

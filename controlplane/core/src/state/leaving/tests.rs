@@ -103,7 +103,7 @@ fn a_family_has_one_move_which_ends_only_with_its_volume() {
     leave(&mut state, "a", "").unwrap();
     let Volume { id, lineage, .. } = volume(&state, "b");
     assert_eq!(leave(&mut state, "b", ""), Err(Code::VolumeMoving));
-    let set = SetPolicy { volume: id.0, policy: "two".into(), related: true };
+    let set = SetPolicy { volume: id.0, policy: "two".into(), related: true, replica_count: 0 };
     assert_eq!(apply(&mut state, Command::SetPolicy(set)), Err(Code::VolumeMoving));
     let cancel = CancelMove { lineage: lineage.0 };
     assert_eq!(apply(&mut state, Command::CancelMove(cancel)), Err(Code::VolumeMoving));

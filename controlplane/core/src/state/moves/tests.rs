@@ -26,8 +26,12 @@ fn volume(state: &ClusterState, name: &str) -> Volume {
 }
 
 fn set(state: &mut ClusterState, name: &str, policy: &str, related: bool) -> Result<(), Code> {
-    let command =
-        Command::SetPolicy(SetPolicy { volume: volume(state, name).id.0, policy: policy.into(), related });
+    let command = Command::SetPolicy(SetPolicy {
+        volume: volume(state, name).id.0,
+        policy: policy.into(),
+        related,
+        replica_count: 0,
+    });
     match state.apply(&command).0 {
         Reply::Refused(refusal) => Err(refusal.code),
         _ => Ok(()),
@@ -162,6 +166,44 @@ fn a_move_is_reversed_by_the_earlier_policy_or_by_a_cancellation() {
         assert!(state.map.has_removed(pool) && state.map.groups.len() == 256);
         assert_eq!(known.changed_by(state.map.changes_since(&known).remove(0)).as_ref(), Ok(&state.map));
     }
+}
+
+#[test]
+fn a_count_of_its_own_moves_a_volume_and_keeps_its_other_values() {
+    let mut state = sample::state(4, 3);
+    let change = |count| xsan_formats::proto::PolicyChange {
+        name: "gold".into(),
+        replica_count: Some(count),
+        ..Default::default()
+    };
+    state.apply(&Command::CreatePolicy(change(3)));
+    set(&mut state, "vm", "gold", false).expect("it has three replicas");
+    let id = volume(&state, "vm").id;
+    let limits = xsan_formats::proto::LimitsChange { iops_max: Some(500), ..Default::default() };
+    state.apply(&Command::LimitVolume(LimitVolume { volume: id.0, change: Some(limits) }));
+    let before = volume(&state, "vm");
+    let give = |state: &mut ClusterState, policy: &str, replica_count| {
+        let command = SetPolicy { volume: id.0, policy: policy.into(), related: false, replica_count };
+        match state.apply(&Command::SetPolicy(command)) {
+            (Reply::Refused(refusal), _) => Err(refusal.code),
+            (_, changes) => Ok(!changes.is_empty()),
+        }
+    };
+    let count =
+        |state: &ClusterState| state.map.pools[&state.destination(&volume(state, "vm"))].replica_count;
+    assert!([5, 200, 1000].iter().all(|count| give(&mut state, "", *count).is_err()));
+    assert_eq!([(); 2].map(|()| give(&mut state, "", 2)), [Ok(true), Ok(false)]);
+    assert_eq!((count(&state), volume(&state, "vm")), (2, before.clone()));
+    assert_eq!(state.own_values(id), ["replica_count", "iops_max"]);
+    state.apply(&Command::CancelMove(CancelMove { lineage: before.lineage.0 }));
+    assert_eq!((count(&state), state.own_values(id)), (3, vec!["iops_max".to_owned()]));
+
+    give(&mut state, "", 2).expect("it was accepted before");
+    state.apply(&Command::ChangePolicy(change(4)));
+    assert_eq!(count(&state), 2, "the policy does not reverse the move");
+    assert_eq!([(); 2].map(|()| give(&mut state, "gold", 2)), [Ok(true), Ok(false)]);
+    assert_eq!((count(&state), state.own_values(id)), (2, vec!["replica_count".to_owned()]));
+    assert_eq!(ClusterState::from_image(state.image()).as_ref(), Ok(&state));
 }
 
 #[test]

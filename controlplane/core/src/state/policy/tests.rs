@@ -69,7 +69,12 @@ fn a_volume_gets_the_values_of_its_policy_and_follows_it() {
     assert_eq!(limits(&state, &other), Limits { iops_max: 700, iops_burst: 9000, ..Limits::default() });
     apply(
         &mut state,
-        Command::SetPolicy(SetPolicy { volume: other.id.0, policy: "gold".into(), related: false }),
+        Command::SetPolicy(SetPolicy {
+            volume: other.id.0,
+            policy: "gold".into(),
+            related: false,
+            replica_count: 0,
+        }),
     )
     .expect("no data moves");
     assert_eq!(limits(&state, &other), Limits { iops_max: 6000, ..Limits::default() });
@@ -152,7 +157,8 @@ fn a_policy_with_hard_disks_uses_them_if_there_are_enough() {
         let least = groups.map(|group| group.members.iter().filter(|m| m.node.0 <= disks).count()).min();
         assert_eq!(least, Some(suited.min(2)), "{disks} nodes with hard disks");
         let policy = "high-performance".to_owned();
-        let moves = Command::SetPolicy(SetPolicy { volume: volume.id.0, policy, related: false });
+        let moves =
+            Command::SetPolicy(SetPolicy { volume: volume.id.0, policy, related: false, replica_count: 0 });
         apply(&mut state, moves).expect("the policy exists");
         let to = state.map.moves[&volume.lineage].pool;
         assert_eq!(state.map.pools[&to].media, Media::Ssd);

@@ -161,7 +161,12 @@ fn snapshots_never_change_and_names_are_checked() {
         Command::RenameVolume(RenameVolume { volume: a.id.0, name: "x".into() }),
         Command::ResizeVolume(ResizeVolume { name: a.name.clone(), size_bytes: 512, allow_shrink: true }),
         Command::LimitVolume(LimitVolume { volume: a.id.0, change: Some(limit) }),
-        Command::SetPolicy(SetPolicy { volume: a.id.0, policy: "default".into(), related: false }),
+        Command::SetPolicy(SetPolicy {
+            volume: a.id.0,
+            policy: "default".into(),
+            related: false,
+            replica_count: 0,
+        }),
         Command::Flatten(Flatten { volume: a.id.0 }),
     ] {
         assert_eq!(code(state.apply(&command).0), Code::SnapshotReadOnly, "{command}");

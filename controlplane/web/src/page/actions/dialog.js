@@ -81,14 +81,24 @@ function ask(action, question) {
    * @type {object | undefined}
    */
   let identities;
+  /** The requests that are not made yet. A repetition goes on with the one that has failed. */
+  const pending = [...(question.each ?? [{}])];
   /** @param {boolean} dry_run */
   const send = async (dry_run) => {
     const { values, error } = read(form, fields);
     if (error) throw error;
-    const answer = await post({ action, ...given, ...values, dry_run, identities });
-    if (dry_run)
-      identities ??= Object.fromEntries(Object.entries(answer.identities).filter(([field]) => given?.[field]));
+    let answer;
+    for (const own of [...pending]) {
+      answer = await post({ action, ...given, ...own, ...values, dry_run, identities });
+      if (dry_run)
+        identities ??= Object.fromEntries(Object.entries(answer.identities).filter(([field]) => given?.[field]));
+      else pending.shift();
+    }
     return answer;
+  };
+  const doneSoFar = () => {
+    const total = question.each?.length ?? 0;
+    return pending.length < total ? `${total - pending.length} of ${total} are done.` : '';
   };
   // Each edit begins a round. The answer for an earlier one is dropped.
   let round = 0;
@@ -105,15 +115,18 @@ function ask(action, question) {
   };
   /** @param {number} pauseMs */
   const onEdit = (pauseMs) => {
-    const { texts, flags, isComplete } = read(form, fields);
-    const isUnchanged = fields.length > 0 && fields.every((field) => field.present != null) && !flags.length;
+    const { texts, typed, flags, isComplete, isEdited } = read(form, fields);
+    const isUnchanged = fields.length > 0 && fields.every((field) => field.present != null) && !isEdited;
     round += 1;
     submit.disabled = isUnchanged || Boolean(plan || question.isDangerous);
     if (isUnchanged) {
       show(command);
       return show(trial, note('A dry run follows when you change a field.'));
     }
-    show(command, copyable('The same as a command', shell([program, ...question.command(texts), ...flags])));
+    const lines = (question.each ?? [{}]).map((own) =>
+      shell([program, ...question.command({ ...texts, ...own }, typed), ...flags]),
+    );
+    show(command, copyable('The same as a command', lines.join('\n')));
     show(trial, note(isComplete ? 'Dry run…' : 'A dry run follows when the fields are complete.'));
     if (isComplete) setTimeout(tryOut, pauseMs, round);
   };
@@ -128,8 +141,8 @@ function ask(action, question) {
       finish(question, await send(false), form);
     } catch (error) {
       // The user may have closed the dialog meanwhile.
-      if (form.isConnected) show(trial, failure(refusal(error)));
-      else announce(`${title}: ${refusal(error).message}`);
+      if (form.isConnected) show(trial, failure(refusal(error)), doneSoFar() && note(doneSoFar()));
+      else announce(`${title}: ${refusal(error).message} ${doneSoFar()}`);
     }
     [submit.disabled, form.oninput] = [false, oninput];
   };

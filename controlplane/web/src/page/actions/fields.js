@@ -24,6 +24,8 @@ export const names = (text) =>
     .map((name) => name.trim())
     .filter(Boolean);
 
+/** @type {Field} */
+export const EVERY = { name: 'every_ms', label: 'Every', flag: '--every', parse: milliseconds };
 /** @type {() => Field} */
 export const newName = () => ({ name: 'name', label: 'Name', isRequired: true, start: session.prefix });
 /** @type {(owner: string) => Field} */
@@ -128,8 +130,8 @@ function words({ flag, type }, text) {
  * @param {Field[]} fields
  */
 export function read(form, fields) {
-  /** @type {{ texts: Record<string, string>, values: Record<string, unknown>, flags: string[], isComplete: boolean, error?: Refusal }} */
-  const all = { texts: {}, values: {}, flags: [], isComplete: true };
+  /** @type {{ texts: Record<string, string>, typed: Record<string, string>, values: Record<string, unknown>, flags: string[], isComplete: boolean, isEdited: boolean, error?: Refusal }} */
+  const all = { texts: {}, typed: {}, values: {}, flags: [], isComplete: true, isEdited: false };
   const data = new FormData(form);
   for (const field of fields) {
     const { name, type, parse } = field;
@@ -137,8 +139,14 @@ export function read(form, fields) {
     const text = typed.trim();
     const isEmpty = !text || text === field.start;
     all.texts[name] = isEmpty ? name.toUpperCase() : text;
+    all.typed[name] = text;
     if (isEmpty && field.isRequired) all.isComplete = false;
-    if (isEmpty || text === field.present) continue;
+    if (text === field.present || (isEmpty && (!field.present || field.cleared == null))) continue;
+    all.isEdited = true;
+    if (isEmpty) {
+      all.values[name] = field.cleared;
+      continue;
+    }
     all.flags.push(...words(field, text));
     try {
       all.values[name] = type === 'checkbox' ? data.has(name) : (parse?.(text) ?? text);

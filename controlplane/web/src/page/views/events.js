@@ -45,6 +45,7 @@ const WARNINGS = [
   'scrub-repaired',
   'disk-failing',
   'quota-full',
+  'restore-failed',
 ];
 /** A reaction continues an entry whose last event is at most this old. A rebuild begins 10 minutes after a failure. */
 const REACTION_MS = 15 * 6e4;

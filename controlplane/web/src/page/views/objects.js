@@ -1,25 +1,54 @@
-// The browser for the objects of a bucket: folders, versions, upload, download and share links.
+// The browser for the objects of a bucket: folders, versions, details, download, share links, deletion and its reversal.
 // Invariant: the data of an object never enters the page. The browser saves it from an address of its own.
 
-import { button, dialog, openDialog, plainButton } from '../actions/dialog.js';
+import { button, openDialog, plainButton } from '../actions/dialog.js';
 import { milliseconds } from '../actions/fields.js';
-import { get, post, refresh, refusal, upload } from '../api.js';
-import { bytes, count, list, shell, time } from '../format.js';
+import { askForFiles } from '../actions/upload.js';
+import { get, post, refresh } from '../api.js';
+import { bytes, count, list, time } from '../format.js';
 import { pageButton, table } from '../lists.js';
-import { announce, badge, bar, copyable, failure, h, hashOf, heading, link, meter, note, show } from '../widgets.js';
+import { badge, bar, copyable, facts, h, hashOf, heading, link, note } from '../widgets.js';
 
 /** @typedef {{ bucket: string, key: string }} Place */
 
-const NAME_REUSED = 398;
+/** A browser may drop a download that begins directly after another one. */
+const DOWNLOAD_PAUSE_MS = 300;
 
-/** @param {Place} place */
-const exists = async ({ bucket, key }) => (await get('objects', { bucket, prefix: key })).objects[0]?.key === key;
+/** @type {(label: string | [string, string], all: (Place & { version?: string })[]) => Content} */
+const download = (label, all) =>
+  plainButton('download_object', label, async () => {
+    for (const [index, wanted] of all.entries()) {
+      if (index > 0) await new Promise((resolve) => setTimeout(resolve, DOWNLOAD_PAUSE_MS));
+      const { url } = await post({ action: 'download_object', ...wanted });
+      h('a', { href: url, download: true }).click();
+    }
+  });
 
-/** @param {Place & { version?: string }} wanted */
-const download = (wanted) =>
-  plainButton('download_object', ['Download', wanted.key], async () => {
-    const { url } = await post({ action: 'download_object', ...wanted });
-    h('a', { href: url, download: true }).click();
+/** @param {[string, string][]} pairs */
+const lines = (pairs) => pairs.toSorted().map(([name, value]) => h('div', {}, `${name}: ${value}`));
+
+/** @param {Place & { id?: string }} wanted */
+const details = (wanted) =>
+  plainButton('download_object', ['Details', wanted.key], async () => {
+    const { details: more, ...one } = await get('details', wanted);
+    const until = more.locked_until_unix_ms;
+    openDialog(
+      visible(one.key),
+      facts([
+        ['Size', `${bytes(one.size_bytes)} (${count(one.size_bytes, 'byte')})`],
+        ['Modified', time(one.modified_unix_ms)],
+        more.writer && ['Written by', more.writer],
+        ['Version', one.version],
+        ['ETag', [more.etag, more.part_count > 0 && `; uploaded in ${count(more.part_count, 'part')}`]],
+        more.checksum && ['Checksum', more.checksum],
+        more.headers.length > 0 && ['Headers', lines(more.headers)],
+        more.tags.length > 0 && ['Tags', lines(more.tags)],
+        more.acl && ['ACL', more.acl],
+        until != null && ['Locked', `until ${time(until)}, for ${more.is_compliance ? 'compliance' : 'governance'}`],
+        more.has_legal_hold && ['Legal hold', 'on'],
+        more.is_sealed && ['Encrypted', 'with a key of its client; read it through S3, with that key'],
+      ]),
+    );
   });
 
 /** @type {(pattern: string, name: string) => boolean} */
@@ -61,144 +90,75 @@ const share = ({ bucket, key }) =>
     };
   });
 
-/** @type {(bucket: string, object: StoredObject, keepsVersions: boolean) => Content} */
-const remove = (bucket, { key, modified_unix_ms }, keepsVersions) =>
-  button('delete_object', ['Delete', key], () => ({
-    title: `Delete ${key}?`,
-    text: keepsVersions ? 'Its data stays as an earlier version.' : 'Its data is lost for good.',
-    given: { bucket, key, modified_unix_ms },
-    command: () => ['object', 'delete', `${bucket}/${key}`],
-    verb: 'Delete object',
+/** @param {StoredObject[]} objects */
+const subject = (objects) => (objects.length === 1 ? objects[0].key : count(objects.length, 'object'));
+/** @type {(objects: StoredObject[], result: string) => string} */
+const resultOf = (objects, result) =>
+  objects.length === 1 ? `Object ${objects[0].key} is ${result}.` : `${subject(objects)} are ${result}.`;
+
+/** @type {(label: string | [string, string], bucket: string, objects: StoredObject[], keepsVersions: boolean) => Content} */
+const remove = (label, bucket, objects, keepsVersions) =>
+  button('delete_object', label, () => ({
+    title: `Delete ${subject(objects)}?`,
+    text: keepsVersions
+      ? 'The data stays as an earlier version, which "Show versions" can undelete.'
+      : 'The data is lost for good.',
+    given: { bucket },
+    each: objects.map(({ key, modified_unix_ms }) => ({ key, modified_unix_ms })),
+    command: ({ key }) => ['object', 'delete', `${bucket}/${key}`],
+    verb: objects.length === 1 ? 'Delete object' : 'Delete objects',
     isDangerous: true,
-    done: `Object ${key} is deleted.`,
+    done: resultOf(objects, 'deleted'),
+  }));
+
+/** @type {(label: string | [string, string], bucket: string, markers: Version[]) => Content} */
+const undelete = (label, bucket, markers) =>
+  button('undelete_object', label, () => ({
+    title: `Undelete ${subject(markers)}?`,
+    text: 'The newest version becomes the current one again. The command removes one delete marker, and reads the endpoint and the key from the AWS_ variables.',
+    given: { bucket },
+    each: markers.map(({ key }) => ({ key })),
+    program: 'aws',
+    command: ({ key }) => [
+      ...['s3api', 'delete-object', '--bucket', bucket, '--key', key],
+      ...['--version-id', `${markers.find((marker) => marker.key === key)?.version}`],
+    ],
+    verb: 'Undelete',
+    done: resultOf(markers, 'back'),
   }));
 
 /**
- * Sends the files in turn. Closing the dialog stops that. `replaced` has the keys that may exist, and gets the stored ones.
- * @type {(bucket: string, files: { key: string, file: File }[], replaced: string[], progress: HTMLElement) => Promise<void>}
+ * The ticks of the rows of one page, and the bar for the chosen ones. A row that has left the page loses its tick.
+ * @template {{ key: string }} T
+ * @param {Set<string>} chosen
+ * @param {T[]} rows Those that can be chosen.
  */
-async function send(bucket, files, replaced, progress) {
-  const stop = new AbortController();
-  const { signal } = stop;
-  dialog.addEventListener('close', () => stop.abort(), { signal });
-  addEventListener('beforeunload', (event) => event.preventDefault(), { signal });
-  let stored = 0;
-  try {
-    for (const { key, file } of files) {
-      /** @param {number} sent */
-      const onProgress = (sent) =>
-        show(progress, note(`${key}: ${bytes(sent)} of ${bytes(file.size)}`), meter(sent / file.size, 'Sent', ''));
-      if (!replaced.includes(key) && (await exists({ bucket, key }))) {
-        replaced.push(key);
-        throw {
-          number: NAME_REUSED,
-          message: `object ${key} was stored after the dry run`,
-          remedy: 'choose "Upload" again to replace it',
-        };
-      }
-      await upload({ bucket, key }, file, onProgress, signal);
-      replaced.push(key);
-      stored += 1;
-    }
-    dialog.close();
-  } catch (error) {
-    show(progress, failure(refusal(error)), note(`Not uploaded: ${list(files.slice(stored).map(({ key }) => key))}`));
-  }
-  stop.abort();
-  announce(`Uploaded ${stored} of ${count(files.length, 'file')}.`);
-  refresh();
-}
-
-/**
- * Describes the quotas of a bucket and of its tenant that have less room than `size`, and a full cluster.
- * @type {(name: string, size: number) => Promise<string[]>}
- */
-async function shortages(name, size) {
-  const answers = await Promise.all([get('quotas'), get('buckets', { name }), get('status')]).catch(() => null);
-  if (!answers) return ['Its quotas cannot be checked now.'];
-  const [quotas, { rows }, { findings }] = answers;
-  if (findings.some(({ code }) => code === 'STORE_FULL')) return ['A store is full, so the upload may be refused.'];
-  const limits = [
-    ...quotas
-      .filter(({ prefix }) => name.startsWith(prefix))
-      .map((one) => ({ of: one.prefix, max: one.used_bytes_max, used: one.used_bytes ?? 0 })),
-    ...rows.map((one) => ({
-      of: `bucket ${name}`,
-      max: one.quota_bytes,
-      used: (one.size_bytes ?? 0) + (one.earlier_bytes ?? 0),
-    })),
-  ];
-  return limits.flatMap(({ of, max, used }) =>
-    max && used + size > max
-      ? [`The quota of ${of} has only ${bytes(Math.max(0, max - used))} left, so the upload may be refused.`]
-      : [],
-  );
-}
-
-/** @type {(bucket: string, start: string) => void} */
-function askForFiles(bucket, start) {
-  const [picker, folder] = [
-    h('input', { type: 'file', multiple: true, required: true }),
-    h('input', { value: start, spellcheck: 'false' }),
-  ];
-  const [command, trial] = [
-    h('div'),
-    h('div', { class: 'trial', role: 'status' }, note('A dry run follows when you have chosen files.')),
-  ];
-  const submit = h('button', { class: 'main', disabled: true }, 'Upload');
-  const form = openDialog(
-    `Upload to ${bucket}`,
-    [h('label', {}, 'Files', picker), h('label', {}, 'Into folder', folder), command, trial],
-    submit,
-  );
-  const chosen = () =>
-    [...(picker.files ?? [])].map((file) => ({ file, key: folder.value.replace(/[^/]$/, '$&/') + file.name }));
-  let round = 0;
-  /**
-   * The objects that the last dry run has named as replaced.
-   * @type {string[]}
-   */
-  let replaced = [];
-  form.oninput = async () => {
-    const [files, own] = [chosen(), ++round];
-    submit.disabled = true;
-    if (!files.length) return;
-    show(
-      command,
-      copyable(
-        'The same as a command',
-        files
-          .map(({ key, file }) => shell(['xsan-cli', 'object', 'put', `${bucket}/${key}`, `./${file.name}`]))
-          .join('\n'),
-      ),
-    );
-    show(trial, note('Dry run…'));
-    replaced = [];
-    for (const { key } of files) {
-      const found = await exists({ bucket, key }).catch(refusal);
-      if (own !== round || !form.isConnected) return;
-      if (typeof found !== 'boolean') return show(trial, failure(found));
-      if (found) replaced.push(key);
-    }
-    const size = files.reduce((sum, { file }) => sum + file.size, 0);
-    const warnings = await shortages(bucket, size);
-    if (own !== round) return;
-    show(
-      trial,
-      h(
-        'p',
-        { class: `outcome ${replaced.length ? 'warning' : 'good'}` },
-        `Dry run: it would store ${bytes(size)}, and replace ${list(replaced) ?? 'no object'}.`,
-      ),
-      warnings.map((text) => h('p', { class: 'outcome warning' }, text)),
-    );
-    submit.disabled = false;
+function choice(chosen, rows) {
+  const keys = new Set(rows.map(({ key }) => key));
+  for (const key of chosen) if (!keys.has(key)) chosen.delete(key);
+  /** @type {(keys: Iterable<string>, isChosen: boolean) => void} */
+  const choose = (keys, isChosen) => {
+    for (const key of keys) chosen[isChosen ? 'add' : 'delete'](key);
+    refresh();
   };
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    for (const control of [picker, folder, submit]) control.disabled = true;
-    await send(bucket, chosen(), replaced, trial);
-    for (const control of [picker, folder, submit]) control.disabled = false;
+  const isAll = chosen.size === keys.size;
+  return {
+    /** @param {T} row */
+    tick: ({ key }) =>
+      h('input', {
+        type: 'checkbox',
+        'aria-label': `Choose: ${key}`,
+        checked: chosen.has(key),
+        onclick: () => choose([key], !chosen.has(key)),
+      }),
+    /** @param {(chosen: T[]) => Content} buttons */
+    bar: (buttons) =>
+      rows.length > 0 &&
+      bar(
+        note(chosen.size ? `Chosen: ${list([...chosen], 3)}` : 'Tick objects to act on several.'),
+        chosen.size > 0 && buttons(rows.filter(({ key }) => chosen.has(key))),
+        h('button', { onclick: () => choose(keys, !isAll) }, isAll ? 'Choose none' : 'Choose all on this page'),
+      ),
   };
 }
 
@@ -215,69 +175,95 @@ const crumbs = (view, path) =>
 /** @param {string} name It gets quotes if its white space would be invisible. */
 const visible = (name) => (/^\s|\s$|\s\s|\p{Cc}/u.test(name) ? JSON.stringify(name).replaceAll(' ', '\u00a0') : name);
 
-/** @type {(bucket: string, folder: string, listed: Answers['objects'], keepsVersions: boolean) => Content} */
-function objectTable(bucket, folder, { folders, objects }, keepsVersions) {
+/** @typedef {{ bucket: string, folder: string, chosen: Set<string> }} Shown */
+
+/** @type {(shown: Shown, listed: Answers['objects'], keepsVersions: boolean) => Content} */
+function objectTable({ bucket, folder, chosen }, { folders, objects }, keepsVersions) {
   /** @type {{ key: string, object?: StoredObject }[]} */
   const rows = [...folders.map((key) => ({ key })), ...objects.map((object) => ({ key: object.key, object }))];
-  return table(
-    'Objects',
-    rows,
-    [
+  const several = choice(chosen, objects);
+  /** @param {StoredObject} object */
+  const buttons = ({ key, ...object }) => [
+    details({ bucket, key }),
+    download(['Download', key], [{ bucket, key }]),
+    share({ bucket, key }),
+    remove(['Delete', key], bucket, [{ key, ...object }], keepsVersions),
+  ];
+  return [
+    table(
+      'Objects',
+      rows,
       [
-        'Name',
-        ({ key, object }) =>
-          object
-            ? visible(key.slice(folder.length)) || '(this folder)'
-            : link('bucket', `${bucket}/${key}`, visible(key.slice(folder.length))),
-        'long',
+        [
+          'Name',
+          ({ key, object }) =>
+            object
+              ? [several.tick(object), visible(key.slice(folder.length)) || '(this folder)']
+              : link('bucket', `${bucket}/${key}`, visible(key.slice(folder.length))),
+          'long',
+        ],
+        ['Size', ({ object }) => object && bytes(object.size_bytes), 'number'],
+        ['Modified', ({ object }) => object && time(object.modified_unix_ms)],
+        ['Actions', ({ object }) => object != null && buttons(object), 'actions'],
       ],
-      ['Size', ({ object }) => object && bytes(object.size_bytes), 'number'],
-      ['Modified', ({ object }) => object && time(object.modified_unix_ms)],
-      [
-        'Actions',
-        ({ key, object }) =>
-          object != null && [download({ bucket, key }), share({ bucket, key }), remove(bucket, object, keepsVersions)],
-        'actions',
-      ],
-    ],
-    'There are no objects here.',
-  );
+      'There are no objects here.',
+    ),
+    several.bar((all) => [
+      download(
+        'Download chosen',
+        all.map(({ key }) => ({ bucket, key })),
+      ),
+      remove('Delete chosen', bucket, all, keepsVersions),
+    ]),
+  ];
 }
 
 /**
  * `after` is the last key of the page before, which has shown its newest version.
- * @type {(query: { bucket: string, after: string }, folder: string, versions: Version[]) => Content}
+ * @type {(shown: Shown, after: string, versions: Version[]) => Content}
  */
-const versionTable = ({ bucket, after }, folder, versions) =>
-  table(
-    'Versions',
-    versions,
-    [
+function versionTable({ bucket, folder, chosen }, after, versions) {
+  const newest = versions.filter(({ key }, index) => key !== (versions[index - 1]?.key ?? after));
+  const deleted = newest.filter((row) => row.is_delete_marker);
+  const several = choice(chosen, deleted);
+  /** @param {Version} row */
+  const buttons = (row) => {
+    const { key, id } = row;
+    if (row.is_delete_marker) return deleted.includes(row) && undelete(['Undelete', key], bucket, [row]);
+    return [details({ bucket, key, id }), download(['Download', key], [{ bucket, key, version: id }])];
+  };
+  return [
+    table(
+      'Versions',
+      versions,
       [
-        'Name',
-        (row) => [
-          visible(row.key.slice(folder.length)),
-          ' ',
-          (row.key === after || versions.find(({ key }) => key === row.key) !== row) && badge('earlier', 'info'),
+        [
+          'Name',
+          (row) => [
+            deleted.includes(row) && several.tick(row),
+            visible(row.key.slice(folder.length)),
+            ' ',
+            !newest.includes(row) && badge('earlier', 'info'),
+          ],
+          'long',
         ],
-        'long',
+        ['Size', (row) => (row.is_delete_marker ? badge('deleted', 'info') : bytes(row.size_bytes)), 'number'],
+        ['Modified', (row) => time(row.modified_unix_ms)],
+        ['Version', (row) => row.version, 'long'],
+        ['Actions', buttons, 'actions'],
       ],
-      ['Size', (row) => (row.is_delete_marker ? badge('deleted', 'info') : bytes(row.size_bytes)), 'number'],
-      ['Modified', (row) => time(row.modified_unix_ms)],
-      ['Version', (row) => row.version, 'long'],
-      [
-        'Actions',
-        ({ key, version, is_delete_marker }) => !is_delete_marker && download({ bucket, key, version }),
-        'actions',
-      ],
-    ],
-    'There are no versions here.',
-  );
+      'There are no versions here.',
+    ),
+    several.bar((all) => undelete('Undelete chosen', bucket, all)),
+  ];
+}
 
 /** @type {(bucket: string, prefix: string, hasVersions: boolean) => View} */
 export function browser(bucket, prefix, hasVersions) {
   const [first, folder] = [{ after: '', after_version: null }, prefix.slice(0, prefix.lastIndexOf('/') + 1)];
   const query = { bucket, prefix, ...first };
+  /** @type {Shown} */
+  const shown = { bucket, folder, chosen: new Set() };
   const [view, other] = hasVersions ? ['versions', 'bucket'] : ['bucket', 'versions'];
   /** @param {{ target: HTMLInputElement }} event */
   const oninput = ({ target }) => {
@@ -306,8 +292,8 @@ export function browser(bucket, prefix, hasVersions) {
           h('button', { class: 'main', onclick: () => askForFiles(bucket, folder) }, 'Upload'),
         ),
         !listed && note('The service of this bucket has not answered yet.'),
-        objects && objectTable(bucket, folder, objects, versioning === 'enabled'),
-        versions && versionTable(query, folder, versions.versions),
+        objects && objectTable(shown, objects, versioning === 'enabled'),
+        versions && versionTable(shown, query.after, versions.versions),
         (listed?.next || query.after) &&
           bar(
             h('span'),

@@ -164,7 +164,12 @@ fn a_clone_arrives_whole_while_its_origin_moves_at_the_standby() {
     let mut pair = Pair::new();
     pair.settle();
     let two = PolicyChange { name: "two".into(), replica_count: Some(2), ..PolicyChange::default() };
-    let set = SetPolicy { volume: pair.volume(1, "db").id.0, policy: "two".into(), related: true };
+    let set = SetPolicy {
+        volume: pair.volume(1, "db").id.0,
+        policy: "two".into(),
+        related: true,
+        replica_count: 0,
+    };
     assert_eq!(
         [Command::CreatePolicy(two), Command::SetPolicy(set)].map(|one| pair.apply(1, &one)),
         [None; 2]

@@ -1,113 +1,13 @@
-// The copies outside of the cluster: schedules of backups, and mirrors with their peers.
+// The mirrors of this cluster, and their peers.
 
 import { button, deleteButton } from '../actions/dialog.js';
-import { checkbox, milliseconds, nameList, names, newName, sizeLimit, wholeNumber } from '../actions/fields.js';
+import { EVERY, nameList, names, newName, sizeLimit, wholeNumber } from '../actions/fields.js';
 import { duration, interval, latency, list, time } from '../format.js';
 import { table } from '../lists.js';
-import { badge, copyable, heading, meter, note, section, title } from '../widgets.js';
+import { copyable, heading, meter, note, periodicState, section, title } from '../widgets.js';
 
-/** @param {Backup} schedule */
-function sources({ volumes, guests, pools, prefixes, all }) {
-  const starts = [...pools.map((pool) => `${pool}/`), ...prefixes, ...(all ? [''] : [])];
-  return [...volumes, ...starts.map((start) => `${start}*`), ...guests.map((guest) => `guest:${guest}`)];
-}
-
-/** @param {Periodic} row */
-const state = ({ state, problem }) => [badge(state), problem && note(problem)];
-/** @type {Field} */
-const EVERY = { name: 'every_ms', label: 'Every', flag: '--every', parse: milliseconds };
 /** @type {Field} */
 const KEEP = { name: 'keep', label: 'Points to keep', flag: '--keep', parse: wholeNumber };
-
-/** @param {string} text */
-function timeOfDayMs(text) {
-  const [, hour, minute] = text.match(/^([01]?\d|2[0-3]):([0-5]\d)$/) ?? [];
-  if (!hour) throw new Error('is not a time such as 02:30');
-  return (60 * Number(hour) + Number(minute)) * 6e4;
-}
-
-const createSchedule = () =>
-  button('create_backup_schedule', 'Create schedule', () => ({
-    title: 'Create a schedule of backups',
-    text: 'The first backup begins at once. End the name of a file system with ":", and that of a bucket with "/". A repository in a directory needs its node. One in S3 needs "More options", which the command reads from the AWS_ variables.',
-    fields: [
-      newName(),
-      {
-        name: 'volumes',
-        label: 'Volumes, file systems and buckets, with commas',
-        hint: 'vm-1, home:, photos/',
-        isRequired: true,
-        parse: names,
-      },
-      {
-        name: 'repository',
-        label: 'Repository',
-        hint: '/mnt/backups or s3://backups/lab',
-        flag: '--repository',
-        isRequired: true,
-      },
-      { name: 'node', label: 'Node', hint: 'any', flag: '--node' },
-      { ...EVERY, present: '1d' },
-      { name: 'at_ms', label: 'At, in UTC', present: '00:00', flag: '--at', parse: timeOfDayMs },
-      { ...KEEP, hint: 'all' },
-      {
-        name: 'passphrase',
-        // It is readable, because a typing error would show only at a restore.
-        label: 'Passphrase; keep a copy, or no restore works',
-        hint: 'no encryption',
-        flag: () => ['--key-file', 'FILE'],
-      },
-      { name: 'endpoint', label: 'Endpoint of S3', flag: '--endpoint', isRare: true },
-      { name: 'region', label: 'Region', isRare: true },
-      { name: 'access_key', label: 'Access key', isRare: true },
-      { name: 'secret_key', label: 'Secret key', type: 'password', isRare: true },
-      { name: 'ca_bundle', label: 'File of certificates on the nodes', isRare: true },
-      { ...checkbox('new_repository', 'Begin a further repository', '--new-repository'), isRare: true },
-    ],
-    command: ({ name, volumes }) => ['backup', 'schedule', 'create', name, ...names(volumes)],
-    verb: 'Create',
-    done: ({ name }) => `Schedule ${name} is created.`,
-  }));
-
-/** @param {Backup} schedule */
-const scheduleButtons = ({ name }) => [
-  button('run_backup_schedule', ['Back up now', name], () => ({
-    title: `Make the next backup of ${name} now?`,
-    given: { name },
-    command: () => ['backup', 'schedule', 'run', name],
-    done: `The backup of ${name} begins.`,
-  })),
-  deleteButton('delete_backup_schedule', {
-    noun: 'schedule',
-    name,
-    command: 'backup schedule',
-    text: 'Its points stay in their repository.',
-  }),
-];
-
-/** @returns {View} */
-export const backups = () => ({
-  head: title('Backups', createSchedule()),
-  sources: { mirrors: {} },
-  render: ({ mirrors }) =>
-    mirrors &&
-    section(
-      table(
-        'Schedules',
-        mirrors.backups,
-        [
-          ['Schedule', (row) => row.name],
-          ['State', state, 'long'],
-          ['Saves', (row) => list(sources(row)), 'long'],
-          ['Repository', (row) => row.repository, 'long'],
-          ['Every', (row) => interval(row.every_ms)],
-          ['Last backup', (row) => (row.point ? `${duration(row.age_ms)} ago` : 'none')],
-          ['Actions', scheduleButtons, 'actions'],
-        ],
-        'There are no schedules of backups.',
-      ),
-    ),
-});
 
 /** @param {Peer[]} peers */
 const createMirror = (peers) =>
@@ -220,7 +120,11 @@ export const mirrors = () => ({
           mirrors.mirrors,
           [
             ['Name', (row) => row.name],
-            ['State', (row) => [state(row), row.percent != null && meter(row.percent / 100, 'Sent', '')], 'long'],
+            [
+              'State',
+              (row) => [periodicState(row), row.percent != null && meter(row.percent / 100, 'Sent', '')],
+              'long',
+            ],
             ['This site', (row) => row.role],
             ['Peer', (row) => row.peer],
             ['Members', (row) => list(row.members.map(({ name }) => name)), 'long'],
