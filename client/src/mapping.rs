@@ -172,7 +172,7 @@ impl Initiator {
                     "its export has ended, but {} stays, and its requests wait for a path that is down",
                     device.display()
                 ),
-                "start the node of that path, or end the path with nvme disconnect -d; nvme list-subsys shows it",
+                "start the node of that path, or end the path with nvme disconnect -d; nvme list-subsys shows it; repeating this command does not end it",
             )),
             None => Ok(export.is_some()),
         }

@@ -182,7 +182,7 @@ checks! {
     DevicesMissing     "DEVICES_MISSING"     Info    "replicas or fragments are on other devices than a policy asks for, because the cluster has too few of these, or they are full" "add devices of this kind; the data then moves there";
     PolicyNotFollowed  "POLICY_NOT_FOLLOWED" Info    "volumes have the name of a policy as a label, but other values" "make each follow the policy: xsan-cli volume set NAME --policy POLICY";
     DeviceUnderused    "DEVICE_UNDERUSED"    Info    "a device keeps the size or the number of stores of its format" "to format it again, run xsan-cli device remove and then device add; or correct the configuration";
-    ScheduleUnused     "SCHEDULE_UNUSED"     Info    "the schedule of a policy takes no snapshots of buckets, nor of file systems before an upgrade is finished" "for a bucket, enable versioning through S3; for a file system, finish the upgrade";
+    ScheduleUnused     "SCHEDULE_UNUSED"     Info    "the schedule of a policy takes no snapshots of buckets, nor of file systems before an upgrade is finished" "for a bucket, use xsan-cli bucket set --versioning on instead, and end this finding with a policy that has no snapshots; for a file system, finish the upgrade";
     NodeLeaving        "NODE_LEAVING"        Info    "a node is being removed; its replicas and fragments move to other nodes" "wait, or cancel the removal: xsan-cli node remove --cancel NODE";
     GroupCountChange   "GROUP_COUNT_CHANGE"  Info    "a pool needs more groups or fewer for its devices; its volumes move to new groups while clients use them" "wait; xsan-cli task list shows the moves, and xsan-cli cluster set group-count-delay off starts no more of them";
     Resync             "RESYNC"              Info    "replicas or fragments are being brought up to date" "wait";
@@ -207,7 +207,7 @@ checks! {
 /// Separates a problem from its remedy, where the state or a status has only one text for both.
 const ADVICE: &str = "; what to do: ";
 /// Leaves the remedy room in the state, which cuts a longer text.
-const PROBLEM_BYTES_MAX: usize = 380;
+const PROBLEM_BYTES_MAX: usize = 320;
 
 /// The text of an error with its remedy. A finding shows the two apart.
 pub fn advise(code: Code, problem: &str, remedy: &str) -> String {
@@ -221,10 +221,15 @@ pub fn advise(code: Code, problem: &str, remedy: &str) -> String {
         let end = problem.ceil_char_boundary(problem.len() - PROBLEM_BYTES_MAX / 2);
         problem.replace_range(problem.floor_char_boundary(PROBLEM_BYTES_MAX / 2)..end, "…");
     }
-    format!("{problem} (error {}){ADVICE}{remedy}", code.number())
+    with_remedy(&format!("{problem} (error {})", code.number()), remedy)
 }
 
-/// Returns the problem in a text, and the remedy that `advise` has added.
+/// The message of a refusal or finding whose remedy is not the usual one of its code.
+pub fn with_remedy(problem: &str, remedy: &str) -> String {
+    format!("{problem}{ADVICE}{remedy}")
+}
+
+/// Returns the problem in a text, and the remedy that `with_remedy` has added.
 pub fn split_advice(text: &str) -> (&str, Option<&str>) {
     text.rsplit_once(ADVICE).map_or((text, None), |(problem, remedy)| (problem, Some(remedy)))
 }

@@ -11,6 +11,7 @@ use xsan_common::config::ConfigError;
 use xsan_common::logging::output;
 use xsan_common::process::exit;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::split_advice;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_transfer::TransferError;
 use xsan_transfer::image::ImageError;
@@ -346,13 +347,15 @@ impl Failure {
             Self::Terminal { .. } => "file -".to_owned(),
             _ => String::new(),
         };
+        let (whole, usual) = (self.to_string(), self.remedy());
+        let (message, advice) = split_advice(&whole);
         let error = json!({
             "number": number,
             "name": name,
             "kind": self.kind(),
             "object": object,
-            "message": self.to_string(),
-            "remedy": self.remedy(),
+            "message": message,
+            "remedy": advice.unwrap_or(&usual),
             "uncertain": self.is_uncertain(),
         });
         format!("{:#}", json!({ "error": error }))
@@ -370,7 +373,9 @@ fn number_and_name(code: Code, of_cluster: Option<&ClientError>) -> (u16, &'stat
 }
 
 fn text((number, name): (u16, &str), message: &dyn fmt::Display, remedy: &str) -> String {
-    format!("error {number} {name}: {}\n  what to do: {remedy}", output::escape(&message.to_string()))
+    let whole = output::escape(&message.to_string()).to_string();
+    let (message, advice) = split_advice(&whole);
+    format!("error {number} {name}: {message}\n  what to do: {}", advice.unwrap_or(remedy))
 }
 
 fn cluster_remedy(error: &ClientError) -> &'static str {

@@ -2,10 +2,11 @@
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::proto::backup_command::Step;
 use xsan_protocol::proto::{
     BackupCommand, BackupPlan, BackupSchedule, ListBackupSchedulesReply, SetBackupScheduleRequest,
@@ -84,19 +85,48 @@ pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer
     }
     let state = context.current().await?;
     check(&state, &plan)?;
+    if !request.replaces && state.backup_schedule(&plan.name).is_ok_and(|old| old.plan != request.plan) {
+        let object = format!("backup schedule {}", plan.name);
+        let message = with_remedy(
+            &format!("{object} exists already"),
+            "choose another name, or change it with --replace",
+        );
+        return Err(ApiError::Refused(Refusal { code: Code::AlreadyExists, object, message }));
+    }
     let is_unchanged = state
         .backup_schedule(&plan.name)
         .is_ok_and(|old| old.plan == request.plan && (old.former.is_empty() || !request.replaces));
     Ok(ListBackupSchedulesReply { is_unchanged, ..commit(context, &plan.name, Step::Set(request)).await? })
 }
 
+/// The problem of a schedule whose node was given up.
+fn orphaned(state: &ClusterState, schedule: &BackupSchedule) -> Option<String> {
+    let node = &schedule.plan.as_ref()?.node;
+    let remedy = "give it another --node with xsan-cli backup schedule create --replace";
+    (!node.is_empty() && state.map().node_named(node).is_none())
+        .then(|| with_remedy(&format!("its node {node} has left the cluster"), remedy))
+}
+
+/// Why the next backup cannot begin, or else why the last one has failed. Empty: there is no problem.
+pub fn problem(state: &ClusterState, schedule: &BackupSchedule) -> String {
+    orphaned(state, schedule).unwrap_or_else(|| schedule.problem.clone())
+}
+
 pub async fn list(context: &Context) -> ListBackupSchedulesReply {
-    let schedules =
-        newest(context).await.catalog().backups.iter().map(BackupSchedule::without_secrets).collect();
+    let state = newest(context).await;
+    let view =
+        |one: &BackupSchedule| BackupSchedule { problem: problem(&state, one), ..one.without_secrets() };
+    let schedules = state.catalog().backups.iter().map(view).collect();
     ListBackupSchedulesReply { schedules, unix_ms: unix_ms(), is_unchanged: false }
 }
 
 pub async fn run_now(context: &Context, name: &str) -> Answer {
+    let state = context.current().await?;
+    if let Some(problem) = orphaned(&state, state.backup_schedule(name)?) {
+        let object = format!("backup schedule {name}");
+        let message = format!("{object}: {problem}");
+        return Err(ApiError::Refused(Refusal { code: Code::NodeNotFound, object, message }));
+    }
     commit(context, name, Step::RunNow(true)).await
 }
 

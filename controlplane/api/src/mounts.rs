@@ -1,4 +1,4 @@
-//! Refuses to delete or roll back a file system that is mounted. Only its service knows the mounts.
+//! Finds the mounts that refuse a deletion, a rollback or the removal of a node. Only the services know them.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use xsan_protocol::calls::DescribeFileSystem;
 use xsan_protocol::error::{Code, Retry};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
-use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage};
+use xsan_protocol::proto::{DescribeFileSystemRequest, FileSystemUsage, StoreKind};
 
 use super::Context;
 use super::error::ApiError;
@@ -39,6 +39,21 @@ pub async fn check_unmounted(context: &Context, name: &str) -> Result<(), ApiErr
         Err(_) => (Code::ServiceAbsent, format!("{object} may be mounted: its service does not answer")),
     };
     Err(ApiError::Refused(Refusal { code, object, message }))
+}
+
+/// Describes the mounts on the host of a node. A service that does not answer must not keep a node in the cluster.
+pub async fn on_node(context: &Context, node: NodeId) -> Vec<String> {
+    let state = context.handle.state();
+    let served =
+        state.catalog().stores.iter().filter(|store| store.kind() == StoreKind::Files && store.node != 0);
+    let ask = async |name: &str| {
+        let clients = timeout(SERVICE_WAIT, usage(context, name)).await.ok()?.ok()?.clients;
+        let mount =
+            clients.into_iter().find(|client| client.node == node.0 && !client.mount_point.is_empty())?;
+        Some(format!("the mount of {name} at {}", mount.mount_point))
+    };
+    let asked = Vec::from_iter(served.map(|store| ask(&store.name)));
+    futures::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Asks the appointed node until it answers, or refuses for good.

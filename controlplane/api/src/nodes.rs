@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
+use xsan_control_core::state::Departure;
 use xsan_control_core::state::command::{Command, SetMaintenance, SetVoting};
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::map::Node;
 use xsan_protocol::proto;
 use xsan_protocol::proto::change_device_request::Change;
 
 use super::error::ApiError;
-use super::{Context, devices, find_node};
+use super::{Context, devices, find_node, mounts};
 use crate::client_addresses::for_caller;
 use crate::dispatch::handlers;
 use crate::observe::plans::{self, Planned};
@@ -170,8 +172,45 @@ pub async fn remove(
     request: proto::RemoveNodeRequest,
 ) -> Result<proto::NodePlan, ApiError> {
     let survey = Survey::current(context).await;
-    let planned = plans::removal(&survey, find_node(&survey.state, &request.node)?, &request);
+    let node = find_node(&survey.state, &request.node)?;
+    let mut planned = plans::removal(&survey, node, &request);
+    let begins =
+        !request.cancel && !request.force && survey.state.nodes().departure(node.id) == Departure::Stays;
+    if begins && planned.refusal.is_none() {
+        planned.refusal = refuse_users(context, &survey, node).await;
+    }
     carry_out(context, &survey, planned).await
+}
+
+/// Refuses the removal of a node whose end would stop guests, mounts or backups. Other clients can use any node.
+async fn refuse_users(context: &Context, survey: &Survey, node: &Node) -> Option<Refusal> {
+    let (state, mut users, mut remedies) = (&survey.state, Vec::new(), Vec::new());
+    let mut add = |found: Vec<String>, remedy| {
+        remedies.extend((!found.is_empty()).then_some(remedy));
+        users.extend(found);
+    };
+    let plans = state.catalog().backups.iter().filter_map(|schedule| schedule.plan.as_ref());
+    let schedules =
+        plans.filter(|plan| plan.node == node.name).map(|plan| format!("backup schedule {}", plan.name));
+    add(
+        schedules.collect(),
+        "give the schedules another --node with xsan-cli backup schedule create --replace",
+    );
+    if survey.serves(node.id) {
+        let guests = state.guests().iter().filter(|guest| state.runs_of(guest).contains(&node.id));
+        add(
+            guests.map(|guest| format!("guest {}", guest.name())).collect(),
+            "move the guests with xsan-cli node evacuate",
+        );
+        add(mounts::on_node(context, node.id).await, "unmount the file systems on its host");
+    }
+    let problem =
+        format!("node {} cannot leave, because these need it: {}", node.name, plans::shortened(users));
+    (!remedies.is_empty()).then(|| Refusal {
+        code: Code::NodeNeeded,
+        object: format!("node {}", node.name),
+        message: with_remedy(&problem, &remedies.join("; ")),
+    })
 }
 
 /// # Errors

@@ -181,9 +181,11 @@ pub async fn set(
     let mut of_pool = proto::SetVolumePolicyReply::default();
     if let Some(parent) = state.map().volumes.get(&volume).filter(|one| !one.libvirt_pool.is_empty()) {
         of_pool.files = state.files_following(parent).map(|file| file.name.clone()).collect();
-        let others = state
-            .pool_files(&parent.libvirt_pool)
-            .filter(|file| !request.policy.is_empty() && file.policy != request.policy);
+        let count = |file: &Volume| u32::from(state.map().pools[&state.destination(file)].replica_count);
+        let others = state.pool_files(&parent.libvirt_pool).filter(|file| {
+            !request.policy.is_empty() && file.policy != request.policy
+                || ![0, count(file)].contains(&request.replica_count)
+        });
         let others = others.filter(|file| of_pool.files.binary_search(&file.name).is_err());
         of_pool.other_files = others.map(|file| file.name.clone()).collect();
     }
@@ -192,6 +194,14 @@ pub async fn set(
         check_level(&state, FeatureLevel::OWN_COUNTS, "the replica count of a volume can change alone")?;
     }
     let command = Command::SetPolicy(SetPolicy { volume: volume.0, policy, related, replica_count });
+    // The usual remedy is that for a policy.
+    if replica_count != 0
+        && let Err(refusal @ Refusal { code: Code::DataShared, .. }) = state.tried(&command)
+    {
+        let remedy = "add --related to change all of them; or first copy the volume out with xsan-cli volume flatten --copy";
+        let message = xsan_protocol::health::with_remedy(&refusal.message, remedy);
+        return Err(ApiError::Refused(Refusal { message, ..refusal }));
+    }
     if !context.handle.is_trial() {
         check_fit(context, &command).await?;
         let state = context.handle.state();

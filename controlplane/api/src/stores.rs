@@ -193,6 +193,8 @@ pub async fn set_policy(
         StoreKind::try_from(kind).map_err(|_| ApiError::Invalid { field: "kind", object: name.clone() })?;
     let state = context.current().await?;
     let store = find(&state, kind, &name)?.id;
+    // The present policy changes nothing for the other buckets.
+    let related = related || status(&state, kind, &name)?.policy == policy;
     let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
     let snapshots = policy::expiring(&state, &command, &delete_snapshots);
     if context.handle.is_trial() {

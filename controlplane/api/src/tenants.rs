@@ -268,7 +268,10 @@ replies! {
     });
     ListKeysReply => |r, tenant| r.keys.retain(|key| tenant.has_key(key));
     ListUsersReply => |r, tenant| r.users.retain(|user| tenant.caller.user.as_ref() == Some(&user.name));
-    ListEventsReply => |r, tenant| r.events.retain(|event| tenant.owns_object(&event.object));
+    // An operator's restore names its repository, and the other sources of its point.
+    ListEventsReply => |r, tenant| {
+        r.events.retain(|event| tenant.owns_object(&event.object) && !event.kind.starts_with("restore-"));
+    };
     PerfStatsReply => |r, tenant| for node in &mut r.nodes {
         node.volumes.retain(|volume| tenant.owns(&volume.name));
         node.waits.retain(|wait| node.volumes.iter().any(|volume| volume.volume == wait.volume));

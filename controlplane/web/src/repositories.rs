@@ -80,7 +80,13 @@ impl Repository {
         let problem =
             format!("node {} has not answered about repository {}", self.node, self.plan.repository);
         match Refusal::from_status(&status) {
-            Some(_) => status.into(),
+            Some(refusal) => match refusal.code() {
+                // These depend on the host.
+                Some(code @ (Code::RepositoryUnusable | Code::LibvirtFailed | Code::NotFound)) => {
+                    Failure::new(code, format!("at {}: {}", self.node, refusal.message))
+                }
+                _ => status.into(),
+            },
             None => Failure::new(Code::Timeout, advise(Code::Timeout, &problem, remedy)),
         }
     }

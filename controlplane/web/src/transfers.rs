@@ -39,7 +39,7 @@ const VALUES_PER_CALL: u32 = 100;
 pub struct Wanted {
     pub bucket: String,
     pub key: String,
-    /// An `id` or a `version` of `/api/versions`. `None`: the newest value.
+    /// A `version` of `/api/versions`. `None`: the newest value.
     pub version: Option<String>,
 }
 
@@ -49,23 +49,11 @@ impl Wanted {
         let Some(version) = &self.version else {
             return Ok(bucket.get_stream(key, &GetOptions::default()).await?);
         };
-        let value =
-            find_value(&bucket, key, |value| id(value.id) == *version || version_in_s3(value) == *version)
-                .await?;
+        let value = find_value(&bucket, key, |value| id(value.id) == *version).await?;
         let missing =
             || Failure::new(Code::VersionNotFound, format!("object {key} no longer has this version"));
         Ok(bucket.get_saved(&value.ok_or_else(missing)?).await?)
     }
-}
-
-/// A value as its service stores it.
-pub fn record(value: &SavedValue) -> xsan_meta_core::proto::Value {
-    prost::Message::decode(&value.record[..]).unwrap_or_default()
-}
-
-/// Several values can have the version `null` in turn.
-pub fn version_in_s3(value: &SavedValue) -> String {
-    if record(value).is_null { "null".to_owned() } else { id(value.id) }
 }
 
 /// Returns the newest wanted one of the versions and delete markers of a key.

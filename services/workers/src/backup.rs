@@ -117,7 +117,8 @@ pub fn remedy(error: &TransferError, plan: &BackupPlan) -> String {
         }
         (_, Code::RepositoryUnusable) if plan.repository.contains("://") => {
             format!(
-                "check that the nodes reach {}, and that the schedule's key may use the bucket",
+                "check that each node reaches {}, and trusts its certificate by the schedule's AWS_CA_BUNDLE, a file on each host; \
+                also check the bucket and the key",
                 plan.endpoint
             )
         }
@@ -149,6 +150,9 @@ pub async fn run(surroundings: Surroundings, schedule: BackupSchedule) {
         ),
         Err(error) => (String::new(), describe("", &error, &plan)),
     };
+    // Nodes take turns, and only one of them may lack a file or a route.
+    let is_any = plan.node.is_empty() && !problem.is_empty();
+    let problem = if is_any { format!("at {}: {problem}", surroundings.node) } else { problem };
     tracing::info!(point, problem, "backup schedule {name} has ended a backup");
     let result = BackupResult { name, appointment, point, problem };
     // A refusal means that the schedule was deleted.

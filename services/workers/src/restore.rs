@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use xsan_protocol::error::Code;
@@ -27,6 +28,9 @@ use crate::backup::place;
 /// Most refusals come within this time, and so reach the user's dialog.
 const END_WAIT: Duration = Duration::from_secs(10);
 const NOTES_MAX: usize = 20;
+/// Lists, dry runs and restores at one time. A repository that hangs keeps a thread for each, also after its call has ended.
+const RUNNING_MAX: usize = 32;
+static PLACES: Semaphore = Semaphore::const_new(RUNNING_MAX);
 
 pub struct Server(pub Surroundings);
 
@@ -64,6 +68,21 @@ fn describe(error: &TransferError, plan: &BackupPlan) -> String {
         (TransferError::Repository { .. }, Code::NotFound | Code::BackupDamaged) => {
             "choose another point".to_owned()
         }
+        (TransferError::Backup(BackupError::PolicyNamesBucket { .. }), _) => {
+            "restore it under its own name, or without its rules".to_owned()
+        }
+        (TransferError::Backup(BackupError::BucketIncomplete { mark, .. }), _) => {
+            format!(
+                "repeat that restore, whose point and choice of rules the object {mark} names; or choose another name"
+            )
+        }
+        (TransferError::Backup(BackupError::FileSystemIncomplete { .. }), _) => {
+            "wait for it; if Events shows that its node has stopped, delete the file system and restore again"
+                .to_owned()
+        }
+        (TransferError::Backup(BackupError::Guest { .. }), _) => {
+            "follow the message, or choose another host".to_owned()
+        }
         (_, Code::PassphraseNeeded) => {
             "run xsan-cli backup restore with the --key-file of that point".to_owned()
         }
@@ -74,6 +93,22 @@ fn describe(error: &TransferError, plan: &BackupPlan) -> String {
 
 fn failed(error: &TransferError, plan: &BackupPlan) -> Status {
     status(error.code(), error.object(), &describe(error, plan))
+}
+
+/// Starts work that outlasts its call, and returns its result.
+fn detached<T: Send + 'static>(
+    work: impl Future<Output = Result<T, Status>> + Send + 'static,
+) -> Result<impl Future<Output = Result<T, Status>>, Status> {
+    let place = PLACES.try_acquire().map_err(|_| {
+        let problem = format!("the node has {RUNNING_MAX} restores and lists of points in progress");
+        status(
+            Code::Busy,
+            "backups".to_owned(),
+            &advise(Code::Busy, &problem, "wait, or check whether a repository hangs"),
+        )
+    })?;
+    let task = tokio::spawn(async move { (work.await, place).0 });
+    Ok(async { task.await.expect("a panic ends the process") })
 }
 
 fn saved_point(PointState { point, is_restorable, mut lacks }: PointState) -> SavedPoint {
@@ -111,7 +146,17 @@ async fn list(plan: &BackupPlan, source: &str) -> Result<ListPointsReply, Transf
     Ok(reply)
 }
 
-/// Restores, and records the result.
+/// Adds an event about the thing that a restore makes. `what` follows its name.
+async fn record(surroundings: &Surroundings, options: &RestoreOptions, kind: &str, what: String) {
+    let noun = SourceKind::of(&options.volume).noun();
+    let object = format!("{noun} {}", options.name.as_deref().unwrap_or_default());
+    tracing::info!("{object} {what}");
+    let event = RecordEventRequest { kind: kind.to_owned(), object, what, ..RecordEventRequest::default() };
+    // Only the control process of this node is asked, and that refuses no event.
+    let _ = crate::report(|| async { surroundings.link.clone().record_event(event.clone()).await }).await;
+}
+
+/// Restores, and records the start and the result. A kill leaves only the first of these events.
 async fn restore(
     surroundings: Surroundings,
     plan: BackupPlan,
@@ -119,14 +164,13 @@ async fn restore(
     notes: Arc<Notes>,
 ) -> Result<(), Status> {
     let (client, monitor) = (surroundings.client(), Monitor::new(notes.clone()));
-    let kind = SourceKind::of(&options.volume);
-    let object = format!("{} {}", kind.noun(), options.name.as_deref().unwrap_or_default());
     let origin = format!("{}@{}", options.volume, options.point.as_deref().unwrap_or_default());
-    let result = match kind {
+    record(&surroundings, &options, "restore-begun", format!("is being restored from {origin}")).await;
+    let result = match SourceKind::of(&options.volume) {
         SourceKind::Guest => {
-            backup::restore_guest(&client, &monitor, options, &backup::libvirt_uri()).await.map(drop)
+            backup::restore_guest(&client, &monitor, options.clone(), &backup::libvirt_uri()).await.map(drop)
         }
-        _ => Box::pin(backup::restore(&client, &monitor, options)).await.map(drop),
+        _ => Box::pin(backup::restore(&client, &monitor, options.clone())).await.map(drop),
     };
     let (kind, what) = match &result {
         Ok(()) => ("restore-ended", format!("is restored from {origin}")),
@@ -134,11 +178,7 @@ async fn restore(
             ("restore-failed", format!("is not restored from {origin}: {}", describe(error, &plan)))
         }
     };
-    let what = [vec![what], notes.all()].concat().join("; ");
-    tracing::info!("{object} {what}");
-    let event = RecordEventRequest { kind: kind.to_owned(), object, what, ..RecordEventRequest::default() };
-    // Only the control process of this node is asked, and that refuses no event.
-    let _ = crate::report(|| async { surroundings.link.clone().record_event(event.clone()).await }).await;
+    record(&surroundings, &options, kind, [vec![what], notes.all()].concat().join("; ")).await;
     result.map_err(|error| failed(&error, &plan))
 }
 
@@ -147,7 +187,8 @@ impl Backups for Server {
     async fn list_points(&self, request: Request<ListPointsRequest>) -> Answer<ListPointsReply> {
         let ListPointsRequest { plan, source } = request.into_inner();
         let plan = plan.unwrap_or_default();
-        list(&plan, &source).await.map(Response::new).map_err(|error| failed(&error, &plan))
+        let work = async move { list(&plan, &source).await.map_err(|error| failed(&error, &plan)) };
+        detached(work)?.await.map(Response::new)
     }
 
     async fn restore_point(&self, request: Request<RestorePointRequest>) -> Answer<RestorePointReply> {
@@ -159,8 +200,10 @@ impl Backups for Server {
         options.properties.policy = Some(policy).filter(|policy| !policy.is_empty());
         if dry_run {
             let (client, monitor) = (self.0.client(), Monitor::new(notes.clone()));
-            let found = backup::plan_restore(&client, &monitor, options).await;
-            let found = found.map_err(|error| failed(&error, &plan))?;
+            let work = async move {
+                backup::plan_restore(&client, &monitor, options).await.map_err(|error| failed(&error, &plan))
+            };
+            let found = detached(work)?.await?;
             return Ok(Response::new(RestorePointReply {
                 is_running: false,
                 notes: notes.all(),
@@ -174,9 +217,9 @@ impl Backups for Server {
                 definition: found.definition.unwrap_or_default(),
             }));
         }
-        let work = tokio::spawn(restore(self.0.clone(), plan, options, notes.clone()));
+        let work = detached(restore(self.0.clone(), plan, options, notes.clone()))?;
         let is_running = match timeout(END_WAIT, work).await {
-            Ok(ended) => ended.map_err(|_| Status::internal("the restore has panicked"))?.map(|()| false)?,
+            Ok(ended) => ended.map(|()| false)?,
             Err(_) => true,
         };
         Ok(Response::new(RestorePointReply {

@@ -260,6 +260,16 @@ fn a_flipped_bit_fails_verify_and_restore() {
     fs::remove_file(directory.join(format!("vm/{base}.point"))).unwrap();
     repository.create(&cluster, "");
     assert!(directory.join(format!("vm/{base}.000000")).exists());
+
+    // An old point with a damaged file refused each restore of the newest one, also after the advised full backup.
+    fs::write(directory.join("vm/20200101-000000-0000.point"), "damaged").unwrap();
+    let restored = repository.run_under(&[], &cluster, "restore vm --name copy --replica-count 1");
+    assert!(restored.succeeded().unwrap().stderr.contains("vm@20200101-000000-0000 is damaged"));
+    fs::write(directory.join("vm/29990101-000000-0000.point"), "damaged").unwrap();
+    assert!(
+        repository.run_under(&[], &cluster, "restore vm --name next").stderr.contains("may be the newest")
+    );
+    assert!(repository.run_under(&[], &cluster, "verify typo").stderr.contains("no point of typo"));
 }
 
 #[test]

@@ -153,6 +153,7 @@ fn the_second_run_of_a_script_changes_nothing_and_says_so() -> Result<()> {
     }
     ensure!(secrets()? == first, "a secret was replaced");
     check(&cluster, "webhook set other http://hook.invalid/", true)?;
+    check_unchanged(&cluster, "bucket set site --policy default")?;
     ensure!(check(&cluster, "volume resize copy --size +1M", true)?["size_bytes"] == 17 << 20);
     // The node lists the device under the path of its first addition.
     fs::File::create(file("disk"))?.set_len(256 << 20)?;

@@ -349,5 +349,5 @@ async fn list(selection: Selection, verifies: bool, as_json: bool) -> Result<Sho
     for problem in &listing.problems {
         note(format_args!("{level} {} {}: {problem}", problem.code().number(), problem.code().name()));
     }
-    Ok(Shown { text: show::listing(&listing, verifies), exit_code })
+    Ok(Shown { text: show::listing(&listing, volume, verifies), exit_code })
 }

@@ -10,7 +10,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::ChangeSettingsRequest;
 
 use super::values::{interval, interval_or_off, percent, rate};
-use crate::failure::Failure;
+use crate::failure::{Failure, Shown};
 
 mod backup;
 mod secure;
@@ -171,8 +171,8 @@ pub enum PublicAccess {
 }
 
 /// Runs a command, and returns its output.
-pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool) -> Result<String, Failure> {
-    match command {
+pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool) -> Result<Shown, Failure> {
+    let text = match command {
         ClusterCommand::Status => {
             let status = client.cluster_status().await?;
             Ok(if as_json { json(StatusView::of(&status)) } else { show::cluster_status(&status) })
@@ -190,11 +190,14 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
         }
         ClusterCommand::Secure(options) => secure::secure(client, options, as_json).await,
         ClusterCommand::Backup(options) => backup::run(client, &options, as_json).await,
-        ClusterCommand::Shutdown(options) => super::vm::orders::shut_down(client, options, as_json).await,
+        ClusterCommand::Shutdown(options) => {
+            return super::vm::orders::shut_down(client, options, as_json).await;
+        }
         ClusterCommand::Rotate => secure::rotate(client, as_json).await,
         ClusterCommand::Authority => secure::authority(client, as_json).await,
         ClusterCommand::Upgrade { command } => upgrade::run(client, command, as_json).await,
-    }
+    };
+    text.map(Shown::from)
 }
 
 fn change(setting: &Setting) -> ChangeSettingsRequest {

@@ -321,7 +321,7 @@ async fn run(client: &ControlClient, args: Args) -> Result<Shown, Failure> {
             ));
         }
         Command::Tune(options) => return setup::tune::run(options, as_json).await,
-        Command::Cluster { command } => cluster::run(client, command, as_json).await?,
+        Command::Cluster { command } => return cluster::run(client, command, as_json).await,
         Command::Node { command } => return node::run(client, command, as_json).await,
         Command::User { command } => user::run(client, command, as_json).await?,
         Command::Token { command } => token::run(client, command, as_json).await?,

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use xsan_protocol::error::Code;
-use xsan_transfer::backup::{BackupError, RepositoryError};
+use xsan_transfer::backup::{BackupError, Damage, RepositoryError};
 use xsan_transfer::diff::Difference;
 use xsan_transfer::image::{ImageError, ZIP_PASSWORD};
 use xsan_transfer::{Left, TransferError};
@@ -81,6 +81,12 @@ fn of_repository(error: &RepositoryError) -> Cow<'static, str> {
         RepositoryError::NoPoint { .. }
         | RepositoryError::NothingToVerify
         | RepositoryError::DeletedMeanwhile => "xsan-cli backup list shows the points".into(),
+        RepositoryError::Damaged(Damage::File { file } | Damage::MaybeNewest { file, .. })
+            if file.ends_with(".point") =>
+        {
+            format!("{}; xsan-cli backup delete VOLUME@POINT removes the damaged one", error.code().remedy())
+                .into()
+        }
         RepositoryError::BuiltOn { .. } => "give --with-later to delete the later points too".into(),
         RepositoryError::BeingRead { .. } => {
             "wait for the restore; after a kill, delete the point's file .reading-TIME".into()

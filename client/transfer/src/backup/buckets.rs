@@ -12,7 +12,7 @@ use prost::Message;
 use xsan_client::Bucket;
 use xsan_protocol::proto::{SavedBucket, SavedValue};
 
-pub use restore::restore;
+pub use restore::{check, restore};
 pub use save::save;
 
 use super::chunks::{Chunk, TreeEntry};
@@ -48,12 +48,6 @@ impl TreeEntry for Entry {
 async fn find_mark(bucket: &Bucket) -> Result<Option<String>, TransferError> {
     let key = bucket.saved().await?.restore_key;
     Ok(if !key.is_empty() && has(bucket, &key).await? { Some(key) } else { None })
-}
-
-/// Whether a restore of a bucket has not ended. Fails if the bucket is missing.
-pub async fn is_incomplete(client: &xsan_client::ControlClient, name: &str) -> Result<bool, TransferError> {
-    client.get_bucket(name).await?;
-    Ok(find_mark(&xsan_client::ObjectClient::new(client).bucket(name)).await?.is_some())
 }
 
 async fn has(bucket: &Bucket, key: &str) -> Result<bool, TransferError> {

@@ -53,6 +53,11 @@ pub async fn delete(monitor: &Monitor, options: DeleteOptions) -> Result<Vec<Poi
                 monitor.warn(format_args!("{overlay}@{id} is an overlay, and is useless without {name}"));
             }
         }
+        if let Some(id) = catalog.unfinished(&volume).pop_last().filter(|_| options.points.is_none()) {
+            monitor.note(format_args!(
+                "the files of {volume}@{id} stay, because they are no point; unless its backup is running, delete them by hand"
+            ));
+        }
         if !options.is_dry {
             for point in &doomed {
                 // A restore or a backup may have begun meanwhile.

@@ -10,7 +10,7 @@ use xsan_client::FileSystem;
 use xsan_protocol::files::escape;
 use xsan_protocol::proto::{DirectoryQuota, FileAttribute, FileInfo};
 
-pub use restore::restore;
+pub use restore::{check_free, restore};
 pub use save::save;
 
 use super::chunks::{Chunk, MARK, TreeEntry};

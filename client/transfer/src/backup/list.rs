@@ -83,7 +83,9 @@ fn read(
     let below = BTreeSet::from_iter(below.map(|point| (&point.volume, &point.id)));
     let is_needed = |point: &&Point| is_asked(point) || below.contains(&(&point.volume, &point.id));
     if reads_all && catalog.points.is_empty() && catalog.damaged.is_empty() {
-        return Err(repository.error(RepositoryError::NothingToVerify));
+        let error =
+            volume.map_or(RepositoryError::NothingToVerify, |wanted| RepositoryError::NoPoint { wanted });
+        return Err(repository.error(error));
     }
     let damaged = |file: &String| repository.damaged(Damage::File { file: file.clone() });
     let mut problems = Vec::from_iter(catalog.damaged.iter().map(damaged));

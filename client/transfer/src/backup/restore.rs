@@ -102,15 +102,18 @@ pub fn plan_restore<'a>(
         if source::guest(&options.volume).is_some() {
             return guests::plan_restore(client, monitor, options).await;
         }
-        let (_, chain, _) = open_chain(client, monitor, &options).await?;
+        let (repository, chain, _) = open_chain(client, monitor, &options).await?;
         let point = chain.last().expect("a chain has its point");
         let name = options.name.as_deref().unwrap_or(&point.volume);
         let continues = match SourceKind::of(&point.volume) {
             SourceKind::Volume => client.get_volume(name).await.is_ok_and(|status| is_incomplete(&status)),
             SourceKind::Bucket => {
-                buckets::is_incomplete(client, source::bucket(name).unwrap_or(name)).await.unwrap_or(false)
+                let name = source::bucket(name).unwrap_or(name);
+                buckets::check(client, monitor, &repository, &chain, name, options.with_rules).await?
             }
-            _ => false,
+            _ => {
+                files::check_free(client, source::file_system(name).unwrap_or(name)).await.map(|()| false)?
+            }
         };
         let policy = choose_policy(client, point, options.properties.policy.as_ref()).await?;
         Ok(RestorePlan { point: PointInfo::of(point), policy, continues, definition: None })
@@ -123,14 +126,20 @@ async fn open_chain(
     monitor: &Monitor,
     options: &RestoreOptions,
 ) -> Result<(Repository, Vec<Point>, Vec<String>), TransferError> {
-    let repository = Repository::open(monitor, &options.place)?;
-    let (own_monitor, reader, wanted) = (monitor.clone(), repository.clone(), options.clone());
+    let (own_monitor, wanted) = (monitor.clone(), options.clone());
     let cluster = client.cluster_status().await?.cluster_id;
-    let (chain, lacks) = unblocked(move || find_chain(&own_monitor, &reader, &wanted, &cluster)).await?;
+    let (repository, (chain, lacks)) = unblocked(move || {
+        let repository = Repository::open(&own_monitor, &wanted.place)?;
+        find_chain(&own_monitor, &repository, &wanted, &cluster).map(|found| (repository, found))
+    })
+    .await?;
     let point = chain.last().expect("a chain has its point");
     if let Some(base) = &point.backing {
         let (volume, id) = (&point.volume, &point.id);
-        monitor.note(format_args!("{volume} is an overlay, so its disk also needs {base}@{id}"));
+        monitor.warn(format_args!(
+            "{volume} is an overlay, so its disk also needs {base}@{id}. Its header still names {base}. If that file has \
+             changed since, restore it under another name, and name that with qemu-img rebase -u; or restore the whole guest"
+        ));
     }
     Ok((repository, chain, lacks))
 }
@@ -325,7 +334,17 @@ pub fn find_chain(
     let volume = &source::saved(repository, &options.volume)?;
     let catalog = Catalog::read_volumes(repository, std::slice::from_ref(volume))?;
     let found = catalog.points.iter().rev().find(|point| id.is_none_or(|id| id == point.id));
-    match (found, id, catalog.damaged.last()) {
+    // Ids begin with their second, by the clock of their maker.
+    let second = |id: &str| id.rsplit_once('-').map(|(time, _)| time.to_owned());
+    let damaged = catalog.damaged_points(volume).pop().filter(|_| id.is_none());
+    let older =
+        damaged.filter(|damaged| found.is_some_and(|newest| second(&damaged.id) < second(&newest.id)));
+    if let Some(name) = older.as_ref().map(Point::name) {
+        monitor.warn(format_args!(
+            "{name} is damaged, and is older by its name; xsan-cli backup delete removes it"
+        ));
+    }
+    match (found, id, catalog.damaged.last().filter(|_| older.is_none())) {
         // An older point must never take the place of the newest without a word.
         (_, None, Some(file)) => {
             Err(repository.damaged(Damage::MaybeNewest { file: file.clone(), volume: volume.clone() }))

@@ -56,8 +56,9 @@ async fn shut_down(
     if !request.dry_run {
         if !other_clients.is_empty() && !request.force {
             let all = shortened(other_clients);
+            let problem = format!("XSAN cannot stop these clients: {all}");
             let message =
-                format!("XSAN cannot stop these clients: {all}; stop or unmount them, or give --force");
+                xsan_protocol::health::with_remedy(&problem, "stop or unmount them, or give --force");
             return Err(ApiError::Refused(Refusal {
                 code: Code::VolumeAttached,
                 object: "cluster".to_owned(),

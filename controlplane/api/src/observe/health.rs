@@ -555,7 +555,12 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
             let age_ms = status.last_heartbeat_age_ms;
             let message = age_ms
                 .map_or_else(|| "no heartbeat".to_owned(), |ms| format!("no heartbeat for {} s", ms / 1000));
-            found.add(Check::NodeDown, object(), message);
+            let remedy = if status.maintenance {
+                "start the node, and then end its maintenance"
+            } else {
+                Check::NodeDown.remedy()
+            };
+            found.add_with_remedy(Check::NodeDown, object(), message, remedy);
         }
         _ if status.node.as_ref().is_some_and(|node| survey.state.opens_stores(NodeId(node.id))) => {
             found.add(Check::DataDown, object(), "its data process has not opened its stores".to_owned());

@@ -188,10 +188,16 @@ pub(super) fn findings(survey: &Survey) -> Vec<(Check, String, String)> {
                 "it does not save {}; its member of that name was renamed or deleted",
                 names.join(", ")
             );
-            found.push((Check::CopyIncomplete, object.clone(), message));
+            let remedy = "to save it, name it in xsan-cli backup schedule create --replace";
+            found.push((
+                Check::CopyIncomplete,
+                object.clone(),
+                xsan_protocol::health::with_remedy(&message, remedy),
+            ));
         }
-        if !schedule.problem.is_empty() {
-            found.push((Check::BackupFailed, object, schedule.problem.clone()));
+        let problem = crate::backup_schedules::problem(state, schedule);
+        if !problem.is_empty() {
+            found.push((Check::BackupFailed, object, problem));
         }
     }
     found

@@ -41,6 +41,8 @@ fn read<T: DeserializeOwned>(fields: &mut Fields, field: &str, into: &mut T) -> 
 /// Sets the schedule. A field that the request lacks keeps its value in `plan`.
 async fn set(mut action: Action, mut plan: BackupPlan, replaces: bool) -> Outcome {
     let (fields, was_usual) = (&mut action.fields, plan.late_after_ms == usual_late_ms(plan.every_ms));
+    let kept = |plan: &BackupPlan| (plan.keep, plan.calendar());
+    let was_kept = kept(&plan);
     let lists = [
         ("volumes", &mut plan.volumes),
         ("guests", &mut plan.guests),
@@ -72,6 +74,11 @@ async fn set(mut action: Action, mut plan: BackupPlan, replaces: bool) -> Outcom
     read(fields, "at_ms", &mut plan.phase_ms)?;
     if was_usual || plan.late_after_ms <= plan.every_ms {
         plan.late_after_ms = usual_late_ms(plan.every_ms);
+    }
+    // Periods alone keep only the newest point beside theirs, although an empty count otherwise means all.
+    if plan.keep == 0 && plan.calendar() != Default::default() && kept(&plan) != was_kept {
+        let problem = "needs a number of newest points too; all other points are then deleted";
+        return Err(super::fields::invalid("a schedule that keeps days, weeks or months", &problem));
     }
     let has_keys = ![&plan.endpoint, &plan.access_key, &plan.secret_key].iter().any(|text| text.is_empty());
     if plan.repository.contains("://") && !has_keys {
@@ -122,13 +129,17 @@ async fn try_creation(caller: Caller, name: String, found: &RestorePointReply) -
     let create = async {
         match point.kind.as_str() {
             "volume" => {
-                let size_bytes = point.size_bytes;
+                let (volume, size_bytes) = (name.clone(), point.size_bytes);
+                let create =
+                    Some(proto::CreateVolumeRequest { name, policy, size_bytes, ..Default::default() });
+                let kind = proto::TaskKind::Import.into();
                 call!(
                     caller,
-                    CreateVolume,
-                    proto::CreateVolumeRequest { name, policy, size_bytes, ..Default::default() }
+                    BeginTask,
+                    proto::BeginTaskRequest { kind, volume, create, ..Default::default() }
                 );
             }
+            "bucket" if found.continues => {}
             "bucket" => drop(call!(
                 caller,
                 CreateBucket,
@@ -170,7 +181,7 @@ pub(super) async fn restore(mut action: Action) -> Outcome {
         audited.end(reply.as_ref().err().map(Failure::code));
     }
     let reply = reply?;
-    if dry_run && !reply.continues {
+    if dry_run {
         try_creation(action.caller, name.clone(), &reply).await?;
     }
     Ok(json!({

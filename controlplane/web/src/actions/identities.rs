@@ -48,7 +48,7 @@ fn of_name(state: &ClusterState, name: &str) -> BTreeMap<String, String> {
 pub fn replaced(noun: &str, name: &str) -> Failure {
     Failure::new(
         Code::NameReused,
-        format!("{noun} {name} is no longer the one that you have chosen; nothing is changed"),
+        format!("{noun} {name} is no longer the one that you have chosen; it is not changed"),
     )
 }
 

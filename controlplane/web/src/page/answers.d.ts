@@ -119,7 +119,7 @@ type Bucket = Stored &
     has_object_lock: boolean | null;
   };
 type StoredObject = { key: string; size_bytes: number; modified_unix_ms: number };
-type Version = StoredObject & { id: string; version: string; is_delete_marker: boolean };
+type Version = StoredObject & { version: string; s3_version: string; is_delete_marker: boolean };
 type ObjectDetails = Record<'etag' | 'writer' | 'acl', string> &
   Record<'is_compliance' | 'has_legal_hold' | 'is_sealed', boolean> &
   Record<'headers' | 'tags', [string, string][]> & {
@@ -176,6 +176,7 @@ type Schedule = Backup &
   Record<'endpoint' | 'region' | 'access_key' | 'ca_bundle', string> & {
     node: string | null;
     keep: Maybe;
+    unsaved: string[];
     is_encrypted: boolean;
   };
 type SourceKind = 'volume' | 'file system' | 'bucket' | 'guest';

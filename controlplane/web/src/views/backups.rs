@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use xsan_client::view::mirror::ScheduleView;
 use xsan_client::view::value;
 use xsan_protocol::proto::{self, SavedPoint, SavedSource};
@@ -25,6 +25,7 @@ pub async fn schedule(caller: Caller, Query(Named { name }): Query<Named>) -> An
         (view["at_ms"], view["chain_max"]) = (plan.phase_ms.into(), plan.chain_max.into());
         (view["endpoint"], view["region"]) = (plan.endpoint.into(), plan.region.into());
         (view["access_key"], view["ca_bundle"]) = (plan.access_key.into(), plan.ca_bundle.into());
+        view["unsaved"] = Value::from_iter(caller.context.handle.state().unsaved_namesakes(one));
         view
     });
     Ok(Json(view.into()))

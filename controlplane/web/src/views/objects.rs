@@ -11,7 +11,7 @@ use xsan_protocol::proto::{SavedValue, ValueCursor};
 
 use super::{Answer, Named, ROWS_MAX};
 use crate::caller::{Caller, Failure, Query};
-use crate::transfers::{find_value, record, version_in_s3};
+use crate::transfers::find_value;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -65,10 +65,16 @@ pub async fn versions(caller: Caller, Query(range): Query<Range>) -> Answer {
     Ok(Json(json!({ "versions": Vec::from_iter(page.values.iter().map(version)), "next": next })))
 }
 
+/// A value as its service stores it.
+fn record(value: &SavedValue) -> Value {
+    Value::decode(&value.record[..]).unwrap_or_default()
+}
+
+/// Several values can have the `s3_version` null in turn, but `version` names only one.
 fn version(value: &SavedValue) -> serde_json::Value {
     json!({
-        "key": value.key, "id": id(value.id), "size_bytes": value.size_bytes,
-        "version": version_in_s3(value),
+        "key": value.key, "version": id(value.id), "size_bytes": value.size_bytes,
+        "s3_version": if record(value).is_null { "null".to_owned() } else { id(value.id) },
         "modified_unix_ms": value.modified_unix_ms, "is_delete_marker": value.is_delete_marker,
     })
 }
@@ -78,10 +84,13 @@ pub struct Wanted {
     bucket: String,
     key: String,
     /// Absent: the current value.
-    id: Option<String>,
+    version: Option<String>,
 }
 
-pub async fn details(caller: Caller, Query(Wanted { bucket, key, id: wanted }): Query<Wanted>) -> Answer {
+pub async fn details(
+    caller: Caller,
+    Query(Wanted { bucket, key, version: wanted }): Query<Wanted>,
+) -> Answer {
     let bucket = caller.bucket("ListValues", &bucket).await?;
     let found =
         find_value(&bucket, &key, |value| wanted.as_ref().is_none_or(|wanted| id(value.id) == *wanted))

@@ -90,6 +90,21 @@ fn a_mapped_volume_outlasts_the_removal_of_its_node() {
     guest.end_load().unwrap();
 }
 
+/// Regression: it exited with 0, and each later access to the device hung.
+#[test]
+fn unmap_fails_while_a_dead_path_keeps_the_device() {
+    let (mut cluster, mut guest, _) = start();
+    cluster.create_volume("other", "4MiB", 3).unwrap();
+    let map = "xsan-cli --json volume map other --host web";
+    guest.run(&format!("xsan-cli volume map vm --host web && {map} | grep 'changed.*true' && {map} | grep 'changed.*false'")).unwrap();
+    // The guest asks the first node.
+    let dead = if active_node(&cluster) == 1 { 2 } else { 1 };
+    cluster.kill_node(dead).unwrap();
+    guest.wait("grep connecting /sys/class/nvme/*/state").unwrap();
+    let refusal = guest.try_run("xsan-cli volume unmap other --host web").unwrap().1;
+    assert!(refusal.contains("stays, and its requests wait"), "{refusal}");
+}
+
 /// A cluster with the volume `vm` of two replicas, and a guest that it does not know.
 fn start_unknown(image: &str, parameters: &str) -> (Cluster, Host) {
     let mut cluster = Cluster::prepare_switched(4, NodeOptions::small(), 1).unwrap();

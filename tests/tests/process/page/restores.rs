@@ -23,7 +23,7 @@ fn column(rows: &Value, field: &str) -> Value {
 
 fn undelete(cluster: &Cluster, page: &Page) -> Result<()> {
     let [delete, undelete] = ["delete", "undelete"].map(|verb| format!("{verb}_object bucket=photos key=a"));
-    let versions = || column(&page.get("versions?bucket=photos")["versions"], "version");
+    let versions = || column(&page.get("versions?bucket=photos")["versions"], "s3_version");
     ensure!(page.twice("change_bucket name=photos", json!({ "versioning": true })).is_null());
     put(cluster, "object put photos/ab LOCAL", "neighbour")?;
     ensure!(page.twice(&delete, json!({})).is_null());
@@ -124,6 +124,9 @@ fn any_node_restores_the_points_of_a_schedule_and_undeletes_objects() -> Result<
     undelete(&cluster, &page)?;
     ensure!(page.twice("change_backup_schedule name=night", json!({ "every_ms": 604_800_000 })).is_null());
     cluster.run("backup schedule run night")?;
+    let periods_alone =
+        page.twice("change_backup_schedule name=night", json!({ "keep": 0, "keep_daily": 7 }));
+    ensure!(periods_alone == Code::InvalidArgument.number(), "the user may think that all points stay");
     let schedule = page.get("schedule?name=night");
     ensure!(
         schedule["is_encrypted"] == true && schedule["keep"] == 5 && schedule["state"] == "ok",
@@ -142,11 +145,13 @@ fn any_node_restores_the_points_of_a_schedule_and_undeletes_objects() -> Result<
     }
 
     cluster.create_user("eve", &["--role", "viewer"])?;
-    cluster.create_user("web", &["--role", "tenant", "--prefix", "web-"])?;
+    cluster.create_user("web", &["--role", "tenant", "--prefix", "old-"])?;
+    let events = Page::of(&cluster, 0, "web").get("events").to_string();
+    ensure!(events.contains("old-home") && !events.contains("restored from"), "{events}");
     for other in ["eve", "web"].map(|user| Page::of(&cluster, 0, user)) {
         let views = ["points?schedule=night", "details?bucket=photos&key=a", "bucket_rules?name=photos"];
         let actions = [
-            "restore_point schedule=night source=vm point=1 new_name=web-1",
+            "restore_point schedule=night source=vm point=1 new_name=old-1",
             "undelete_object bucket=photos key=a",
         ];
         let answers = views

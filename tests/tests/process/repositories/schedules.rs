@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use xsan_protocol::error::Code;
+use xsan_tests::cluster::Cluster;
 
 use super::{MIB, Repository, start_with_volume};
 
@@ -106,4 +107,26 @@ fn schedules_and_commands_that_share_a_repository_keep_their_own_points() {
         .run_under(&[], &cluster, "create vm")
         .succeeded()
         .expect_err("the manual points are encrypted");
+}
+
+/// Regression: the removal had the risk "none". Then the mount hung, and the schedule stayed `ok` without any backup.
+#[test]
+fn a_node_leaves_no_schedule_and_no_mount_behind_unnoticed() {
+    let mut cluster = Cluster::start_small(4).unwrap();
+    let path = Repository::directory(&cluster).1;
+    cluster.create_volume("vm", "4MiB", 2).unwrap();
+    let create = ["backup", "schedule", "create", "night", "vm", "--node", "node-004", "--repository"];
+    cluster.cli(&[&create[..], &[path.to_str().unwrap()]].concat()).unwrap().succeeded().unwrap();
+    cluster.run("fs create home").unwrap();
+    let mount = xsan_tests::load::files::Mount::start(&cluster, 3, "home").unwrap();
+    let refusal = cluster.cli(&["node", "remove", "node-004", "--yes"]).unwrap();
+    refusal
+        .refused_with(&[Code::NodeNeeded], &["backup schedule night", "the mount of home", "unmount"])
+        .unwrap();
+    drop(mount);
+
+    cluster.kill_node(3).and_then(|()| cluster.give_up(&[3])).unwrap();
+    cluster.wait_finding("BACKUP_FAILED", "node-004 has left", true).unwrap();
+    let refusal = cluster.cli(&["backup", "schedule", "run", "night"]).unwrap();
+    refusal.refused_with(&[Code::NodeNotFound], &["another --node"]).unwrap();
 }

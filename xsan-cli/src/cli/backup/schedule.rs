@@ -247,7 +247,10 @@ async fn run_now(client: &ControlClient, name: &str, as_json: bool) -> Result<Sh
                 exit_code: if view.problem.is_none() { exit::DONE } else { exit::REFUSED },
             });
         } else if idle_looks > START_LOOKS_MAX {
-            return Err(refusal(Code::ServiceAbsent, "no node has begun the backup; it stays due").into());
+            let node = now.plan.as_ref().map(|plan| &plan.node).filter(|node| !node.is_empty());
+            let who =
+                node.map_or_else(|| "no node has".to_owned(), |node| format!("its node {node} has not"));
+            return Err(refusal(Code::ServiceAbsent, &format!("{who} begun the backup; it stays due")).into());
         }
     }
 }

@@ -144,10 +144,11 @@ pub fn listing_json(listing: &Listing) -> String {
     format!("{:#}", json!({ "points": points.collect::<Value>(), "problems": problems }))
 }
 
-pub fn listing(listing: &Listing, is_verified: bool) -> String {
+pub fn listing(listing: &Listing, source: Option<&str>, is_verified: bool) -> String {
+    let of = source.map(|source| format!(" of {source}")).unwrap_or_default();
     let mut text = match &listing.points[..] {
-        [] if listing.lost_count > 0 => format!("{} has no readable points\n", listing.repository),
-        [] => format!("{} has no points\n", listing.repository),
+        [] if listing.lost_count > 0 => format!("{} has no readable points{of}\n", listing.repository),
+        [] => format!("{} has no points{of}\n", listing.repository),
         states => points(states, is_verified),
     };
     if listing.lost_count > 0 {

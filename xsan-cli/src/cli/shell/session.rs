@@ -96,7 +96,7 @@ impl Session {
             }
             Command::Topology if !as_json => Ok(topology::show(&client.cluster_status().await?)),
             Command::Status | Command::Topology => {
-                cluster::run(client, ClusterCommand::Status, as_json).await
+                cluster::run(client, ClusterCommand::Status, as_json).await.map(|shown| shown.text)
             }
             Command::Help => Ok(command::help()),
             Command::Exit => Ok(String::new()),

@@ -210,7 +210,7 @@ pub async fn shut_down(
     client: &ControlClient,
     options: ShutdownOptions,
     as_json: bool,
-) -> Result<String, Failure> {
+) -> Result<Shown, Failure> {
     let request = |dry_run| ShutDownRequest { whole_cluster: true, force: options.force, dry_run };
     let plan = client.shut_down(request(true)).await?;
     let guests = count(plan.guests.len() as u64, "virtual machine");
@@ -221,10 +221,17 @@ pub async fn shut_down(
         false => text,
     };
     if options.dry_run {
-        return Ok(shown(facts(&[
-            ("Would stop", join(&plan.guests)),
-            ("Other clients", join(&plan.other_clients)),
-        ])));
+        let or_none = |names: &[String]| if names.is_empty() { "none".to_owned() } else { join(names) };
+        let lines =
+            [("Guests to stop", or_none(&plan.guests)), ("Other clients", or_none(&plan.other_clients))];
+        let is_refused = !plan.other_clients.is_empty() && !options.force;
+        let verdict = if is_refused {
+            "\nIt would be refused: stop the other clients first, or give --force."
+        } else {
+            ""
+        };
+        let exit_code = if is_refused { exit::REFUSED } else { exit::DONE };
+        return Ok(Shown { text: shown(format!("{}{verdict}", facts(&lines).trim_end())), exit_code });
     } else if !options.yes {
         require(&format!("Shut down {guests} and stop all nodes?"))?;
     }
@@ -244,5 +251,6 @@ pub async fn shut_down(
     }
     Ok(shown(format!(
         "{guests} stopped, and the nodes stop now; at their next start, the virtual machines return"
-    )))
+    ))
+    .into())
 }

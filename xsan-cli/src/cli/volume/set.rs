@@ -42,7 +42,9 @@ fn note_files(reply: &xsan_protocol::proto::SetVolumePolicyReply, verb: &str) {
     }
     if !reply.other_files.is_empty() {
         let files = reply.other_files.join(", ");
-        note(format_args!("warning: these files keep another policy until you change each: {files}"));
+        note(format_args!(
+            "warning: these files keep another policy or replica count until you change each: {files}"
+        ));
     }
 }
 

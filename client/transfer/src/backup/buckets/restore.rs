@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_client::{Bucket, ControlClient, ObjectClient, PutOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue};
+use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue, SavedBucket};
 
 use super::{Entry, find_mark, has, values_of};
 use crate::backup::chunks::{Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
@@ -39,13 +39,15 @@ pub async fn restore(
     let Some((Entry { settings: Some(saved), conflicts, .. }, entries)) = entries.split_first() else {
         return Err(repository.damaged(Damage::Tree { point: point.name() }));
     };
-    if with_rules && saved.has_access_policy && source::bucket(&point.volume) != Some(&name) {
-        return Err(BackupError::PolicyNamesBucket { name }.into());
-    }
+    check_name(point, saved, &name, with_rules)?;
     let (bucket, mut cancellations) = (ObjectClient::new(client).bucket(&name), monitor.cancellations()?);
-    let mark = format!("{MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" });
+    let mark = mark_of(point, with_rules);
     request.conflicts = *conflicts;
-    let continues = create(client, &bucket, request, &mark).await?;
+    let continues = is_begun(client, &bucket, &mark).await?;
+    if !continues {
+        client.create_bucket(request).await.about("bucket", &name)?;
+        bucket.put(&mark, MARK_TEXT, &PutOptions::default()).await?;
+    }
     let settings = |is_last| RestoreBucketRequest {
         name: String::new(),
         record: saved.record.clone(),
@@ -93,20 +95,41 @@ pub async fn restore(
     }
 }
 
-/// Creates the bucket with its mark. Returns whether an earlier run has done that.
-async fn create(
+fn mark_of(point: &Point, with_rules: bool) -> String {
+    format!("{MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" })
+}
+
+fn check_name(point: &Point, saved: &SavedBucket, name: &str, with_rules: bool) -> Result<(), TransferError> {
+    match with_rules && saved.has_access_policy && source::bucket(&point.volume) != Some(name) {
+        true => Err(BackupError::PolicyNamesBucket { name: name.to_owned() }.into()),
+        false => Ok(()),
+    }
+}
+
+/// Makes the checks of `restore`. Returns whether it would continue an earlier one.
+pub async fn check(
     client: &ControlClient,
-    bucket: &Bucket,
-    request: CreateBucketRequest,
-    mark: &str,
+    monitor: &Monitor,
+    repository: &Repository,
+    chain: &[Point],
+    name: &str,
+    with_rules: bool,
 ) -> Result<bool, TransferError> {
-    let name = request.name.clone();
+    let point = chain.last().expect("a chain has its point");
+    // The settings are part of the list of all objects, which may be long.
+    if with_rules {
+        let entries = Parts::open::<Entry>(monitor, repository, chain).await?.1;
+        let saved = entries.first().and_then(|first| first.settings.as_deref());
+        saved.map_or(Ok(()), |saved| check_name(point, saved, name, with_rules))?;
+    }
+    is_begun(client, &ObjectClient::new(client).bucket(name), &mark_of(point, with_rules)).await
+}
+
+/// Whether the bucket exists with this mark. It refuses any other bucket of that name.
+async fn is_begun(client: &ControlClient, bucket: &Bucket, mark: &str) -> Result<bool, TransferError> {
+    let name = bucket.name().to_owned();
     match client.get_bucket(&name).await {
-        Err(error) if error.code() == Code::BucketNotFound => {
-            client.create_bucket(request).await.about("bucket", &name)?;
-            bucket.put(mark, MARK_TEXT, &PutOptions::default()).await?;
-            Ok(false)
-        }
+        Err(error) if error.code() == Code::BucketNotFound => Ok(false),
         Err(error) => Err(error).about("bucket", &name),
         Ok(_) if has(bucket, mark).await? => Ok(true),
         Ok(_) => match find_mark(bucket).await? {

@@ -52,13 +52,7 @@ pub async fn restore(
     let ((parts, entries), mut cancellations) =
         (Parts::open(monitor, repository, chain).await?, monitor.cancellations()?);
     match client.create_file_system(name, policy).await {
-        Err(error) if error.code() == Code::AlreadyExists => {
-            match check_complete(&ObjectClient::new(client).file_system(name), name).await {
-                Err(cause) if cause.code() == Code::VolumeIncomplete => return Err(cause),
-                _ => {}
-            }
-            return Err(BackupError::FileSystemExists { name: name.to_owned() }.into());
-        }
+        Err(error) if error.code() == Code::AlreadyExists => return Err(refuse_present(client, name).await),
         created => drop(created.about("file system", name)?),
     }
     let filler =
@@ -77,6 +71,22 @@ pub async fn restore(
         }
     }
     filled
+}
+
+/// Why a file system that exists cannot be restored.
+async fn refuse_present(client: &ControlClient, name: &str) -> TransferError {
+    match check_complete(&ObjectClient::new(client).file_system(name), name).await {
+        Err(cause) if cause.code() == Code::VolumeIncomplete => cause,
+        _ => BackupError::FileSystemExists { name: name.to_owned() }.into(),
+    }
+}
+
+/// Refuses the name of a file system as `restore` would.
+pub async fn check_free(client: &ControlClient, name: &str) -> Result<(), TransferError> {
+    match client.get_file_system(name).await {
+        Ok(_) => Err(refuse_present(client, name).await),
+        Err(_) => Ok(()),
+    }
 }
 
 struct Filler {

@@ -101,16 +101,18 @@ async fn run(
     libvirt_uri: &str,
     is_dry: bool,
 ) -> Result<(RestoredGuest, String), TransferError> {
-    let (host, repository) = (client.only_at(None), &Repository::open(monitor, &options.place)?);
+    let host = client.only_at(None);
     options.volume = format!("{GUEST_MARK}{}", source::guest(&options.volume).unwrap_or(&options.volume));
     client.require_level(FeatureLevel::GUESTS, "--guest").await?;
     let cluster = client.cluster_status().await?.cluster_id;
-    let (own_monitor, reader, wanted, own) =
-        (monitor.clone(), repository.clone(), options.clone(), cluster.clone());
-    let (point, content) = &unblocked(move || {
-        let point = find_chain(&own_monitor, &reader, &wanted, &own)?.0.pop().expect("a chain has its point");
-        let content = marking(&own_monitor, &reader, &point, Content::read(&reader, &point))?;
-        Ok::<_, TransferError>((point, content))
+    let (own_monitor, wanted, own) = (monitor.clone(), options.clone(), cluster.clone());
+    let (repository, point, content) = &unblocked(move || {
+        let repository = Repository::open(&own_monitor, &wanted.place)?;
+        let point =
+            find_chain(&own_monitor, &repository, &wanted, &own)?.0.pop().expect("a chain has its point");
+        let read = Content::read(&repository, &point);
+        let content = if is_dry { read } else { marking(&own_monitor, &repository, &point, read) }?;
+        Ok::<_, TransferError>((repository, point, content))
     })
     .await?;
     let name = options.name.as_deref().unwrap_or(&content.name);

@@ -7,6 +7,7 @@ import { input, read } from './fields.js';
 
 /** A dry run begins after this time without typing. */
 const TYPING_PAUSE_MS = 400;
+const REFUSALS_SHOWN = 5;
 
 export const dialog = /** @type {HTMLDialogElement} */ (byId('dialog'));
 // A closed dialog keeps no secret.
@@ -34,10 +35,15 @@ export function openDialog(title, content, submit) {
   return form;
 }
 
-/** @param {{ refusal?: Refusal, is_unchecked?: boolean }} answer */
+/** @param {{ refusal?: Refusal, refusals?: Refusal[], is_unchecked?: boolean }} answer */
 function verdict(answer) {
   if (answer.refusal)
     return [h('p', { class: 'outcome error' }, 'Dry run: it would be refused.'), failure(answer.refusal)];
+  if (answer.refusals?.length)
+    return [
+      h('p', { class: 'outcome warning' }, `Dry run: all but ${answer.refusals.length} would be accepted.`),
+      answer.refusals.slice(0, REFUSALS_SHOWN).map(failure),
+    ];
   if (answer.is_unchecked) return note('This has no dry run until the upgrade of the cluster is finished.');
   return h('p', { class: 'outcome good' }, 'Dry run: it would be accepted.');
 }
@@ -81,25 +87,35 @@ function ask(action, question) {
    * @type {object | undefined}
    */
   let identities;
-  /** The requests that are not made yet. A repetition goes on with the one that has failed. */
-  const pending = [...(question.each ?? [{}])];
-  /** @param {boolean} dry_run */
+  /** The requests that are not made yet. A repetition sends only these. */
+  const pending = new Set(question.each ?? [{}]);
+  const total = pending.size;
+  /**
+   * The refusals of some of several requests stop no other.
+   * @param {boolean} dry_run
+   */
   const send = async (dry_run) => {
     const { values, error } = read(form, fields);
     if (error) throw error;
     let answer;
+    /** @type {Refusal[]} */
+    const refusals = [];
     for (const own of [...pending]) {
-      answer = await post({ action, ...given, ...own, ...values, dry_run, identities });
+      try {
+        answer = await post({ action, ...given, ...own, ...values, dry_run, identities });
+      } catch (error) {
+        if (!refusal(error).number) throw error;
+        refusals.push(refusal(error));
+        continue;
+      }
       if (dry_run)
         identities ??= Object.fromEntries(Object.entries(answer.identities).filter(([field]) => given?.[field]));
-      else pending.shift();
+      else pending.delete(own);
     }
-    return answer;
+    if (refusals.length > 0 && !(dry_run && answer)) throw refusals[0];
+    return { ...answer, refusals };
   };
-  const doneSoFar = () => {
-    const total = question.each?.length ?? 0;
-    return pending.length < total ? `${total - pending.length} of ${total} are done.` : '';
-  };
+  const doneSoFar = () => (pending.size < total ? `${total - pending.size} of ${total} are done.` : '');
   // Each edit begins a round. The answer for an earlier one is dropped.
   let round = 0;
   /** @param {number} own */

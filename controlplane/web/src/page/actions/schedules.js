@@ -1,7 +1,7 @@
 // The dialogs that create, change, run and delete a schedule of backups.
 
 import { get } from '../api.js';
-import { interval } from '../format.js';
+import { interval, list } from '../format.js';
 import { button, deleteButton } from './dialog.js';
 import { checkbox, flagOf, milliseconds, names, newName, wholeNumber } from './fields.js';
 
@@ -31,7 +31,7 @@ function positive(text) {
 async function fields(old) {
   const { nodes } = await get('status');
   /** @type {(name: 'volumes' | 'guests' | 'pools' | 'prefixes', label: string, hint: string) => Field} */
-  const list = (name, label, hint) => ({
+  const several = (name, label, hint) => ({
     name,
     label,
     hint,
@@ -44,15 +44,15 @@ async function fields(old) {
   const counts = Object.entries(COUNTS).map(([name, label]) => ({
     name,
     label,
-    hint: name === 'keep' ? 'all' : undefined,
+    hint: name === 'keep' && !(old?.keep_daily || old?.keep_weekly || old?.keep_monthly) ? 'all' : undefined,
     parse: positive,
     present: `${old?.[/** @type {keyof COUNTS} */ (name)] || ''}`,
     cleared: 0,
     isRare: name !== 'keep',
   }));
   return [
-    list('volumes', 'Volumes, file systems and buckets', 'vm-1, home:, photos/'),
-    list('guests', 'Guests', 'web, db; or all'),
+    several('volumes', 'Volumes, file systems and buckets', 'vm-1, home:, photos/'),
+    several('guests', 'Guests', 'web, db; or all'),
     {
       name: 'repository',
       label: 'Repository',
@@ -82,8 +82,8 @@ async function fields(old) {
       cleared: 0,
     },
     ...counts,
-    { ...list('pools', 'All files of these pools', 'vms'), isRare: true },
-    { ...list('prefixes', 'All names that begin with', 'web-'), isRare: true },
+    { ...several('pools', 'All files of these pools', 'vms'), isRare: true },
+    { ...several('prefixes', 'All names that begin with', 'web-'), isRare: true },
     {
       ...checkbox('all', 'All volumes, file systems and buckets', undefined),
       present: `${old?.all ?? false}`,
@@ -157,7 +157,14 @@ const change = (name) =>
     if (!old) throw { message: `Schedule ${name} was deleted.` };
     return {
       title: `Change schedule ${name}`,
-      text: `A backup begins at once, in place of one that runs. If you keep fewer points, it deletes the others.${old.is_encrypted ? ' The passphrase stays.' : ''}`,
+      text: [
+        'A backup begins at once, in place of one that runs. If you keep fewer points, it deletes the others.',
+        old.is_encrypted && 'The passphrase stays.',
+        old.unsaved.length > 0 &&
+          `It does not save ${list(old.unsaved)}, although a member had that name. Add it now, because any change ends that warning.`,
+      ]
+        .filter(Boolean)
+        .join(' '),
       fields: await fields(old),
       given: { name },
       command: (_, typed) => [...command(name, typed), ...hiddenOptions(old), '--replace'],

@@ -75,14 +75,14 @@ function withRepository(name, source, render) {
 /** @type {(saved: Saved | undefined, show: (saved: Saved) => Content) => Content} */
 function ifRead(saved, show) {
   if (!may('restore_point')) return note('Only the operators of a secure cluster see points here.');
-  if (!saved) return note('The repository has not been read yet.');
+  if (!saved) return note('Waiting for the repository, for up to two minutes.');
   return [saved.problems.map((text) => h('p', { class: 'outcome warning' }, text)), show(saved)];
 }
 
 /** @param {Schedule} schedule */
 const kept = ({ keep, keep_daily, keep_weekly, keep_monthly }) =>
   list([
-    keep ? `the newest ${count(keep, 'point')}` : null,
+    keep ? `the newest ${count(keep, 'point')}` : keep_daily + keep_weekly + keep_monthly > 0 && 'the newest point',
     keep_daily > 0 && count(keep_daily, 'day'),
     keep_weekly > 0 && count(keep_weekly, 'week'),
     keep_monthly > 0 && count(keep_monthly, 'month'),
@@ -94,6 +94,7 @@ const settings = (one) =>
     ['State', periodicState(one)],
     ['Last backup', lastBackup(one)],
     ['Saves', list(sources(one), 50)],
+    one.unsaved.length > 0 && ['Does not save', `${list(one.unsaved)}; a member had that name before`],
     ['Repository', [one.repository, one.endpoint && ` at ${one.endpoint}`, one.is_encrypted && ', encrypted']],
     ['Node', one.node ?? 'any'],
     ['Every', `${interval(one.every_ms)}, from ${new Date(one.at_ms).toISOString().slice(11, 16)} UTC`],
@@ -201,7 +202,13 @@ const restore = ({ name: schedule, repository, endpoint }, source, { point, kind
 
 /** @param {Point} point */
 function pointState({ is_restorable, lacks, not_frozen }) {
-  if (!is_restorable) return badge('damaged');
+  if (!is_restorable)
+    return [
+      badge('damaged'),
+      note(
+        'A file is missing, or its last read has failed. A restore tries again, and so does xsan-cli backup verify.',
+      ),
+    ];
   return [
     lacks.length ? badge('incomplete') : badge('ok'),
     lacks.length > 0 && note(`It lacks ${list(lacks)}.`),
@@ -230,7 +237,7 @@ export function points(path) {
           ['Made by', (row) => row.schedule || 'a command'],
           ['Size', (row) => (row.kind === 'guest' ? null : bytes(row.size_bytes)), 'number'],
           ['Stored', (row) => bytes(row.stored_bytes), 'number'],
-          ['Actions', (row) => row.is_restorable && restore(schedule, source, row, saved.node), 'actions'],
+          ['Actions', (row) => restore(schedule, source, row, saved.node), 'actions'],
         ],
         'The repository has no point of it.',
       ),

@@ -27,7 +27,7 @@ const download = (label, all) =>
 /** @param {[string, string][]} pairs */
 const lines = (pairs) => pairs.toSorted().map(([name, value]) => h('div', {}, `${name}: ${value}`));
 
-/** @param {Place & { id?: string }} wanted */
+/** @param {Place & { version?: string }} wanted */
 const details = (wanted) =>
   plainButton('download_object', ['Details', wanted.key], async () => {
     const { details: more, ...one } = await get('details', wanted);
@@ -38,7 +38,7 @@ const details = (wanted) =>
         ['Size', `${bytes(one.size_bytes)} (${count(one.size_bytes, 'byte')})`],
         ['Modified', time(one.modified_unix_ms)],
         more.writer && ['Written by', more.writer],
-        ['Version', one.version],
+        ['Version', one.s3_version],
         ['ETag', [more.etag, more.part_count > 0 && `; uploaded in ${count(more.part_count, 'part')}`]],
         more.checksum && ['Checksum', more.checksum],
         more.headers.length > 0 && ['Headers', lines(more.headers)],
@@ -90,19 +90,24 @@ const share = ({ bucket, key }) =>
     };
   });
 
+/** @type {Record<string, string | undefined>} */
+const FATES = {
+  enabled: 'The data stays as an earlier version, which "Show versions" can undelete.',
+  suspended:
+    'Versioning is suspended. So the data is lost for good, unless it was written while versioning was enabled.',
+};
+
 /** @param {StoredObject[]} objects */
 const subject = (objects) => (objects.length === 1 ? objects[0].key : count(objects.length, 'object'));
 /** @type {(objects: StoredObject[], result: string) => string} */
 const resultOf = (objects, result) =>
   objects.length === 1 ? `Object ${objects[0].key} is ${result}.` : `${subject(objects)} are ${result}.`;
 
-/** @type {(label: string | [string, string], bucket: string, objects: StoredObject[], keepsVersions: boolean) => Content} */
-const remove = (label, bucket, objects, keepsVersions) =>
+/** @type {(label: string | [string, string], bucket: string, objects: StoredObject[], versioning?: string | null) => Content} */
+const remove = (label, bucket, objects, versioning) =>
   button('delete_object', label, () => ({
     title: `Delete ${subject(objects)}?`,
-    text: keepsVersions
-      ? 'The data stays as an earlier version, which "Show versions" can undelete.'
-      : 'The data is lost for good.',
+    text: FATES[versioning ?? ''] ?? 'The data is lost for good.',
     given: { bucket },
     each: objects.map(({ key, modified_unix_ms }) => ({ key, modified_unix_ms })),
     command: ({ key }) => ['object', 'delete', `${bucket}/${key}`],
@@ -115,13 +120,13 @@ const remove = (label, bucket, objects, keepsVersions) =>
 const undelete = (label, bucket, markers) =>
   button('undelete_object', label, () => ({
     title: `Undelete ${subject(markers)}?`,
-    text: 'The newest version becomes the current one again. The command removes one delete marker, and reads the endpoint and the key from the AWS_ variables.',
+    text: 'The newest version in the list becomes the current one again. The command removes one delete marker, and reads the endpoint and the key from the AWS_ variables.',
     given: { bucket },
     each: markers.map(({ key }) => ({ key })),
     program: 'aws',
     command: ({ key }) => [
       ...['s3api', 'delete-object', '--bucket', bucket, '--key', key],
-      ...['--version-id', `${markers.find((marker) => marker.key === key)?.version}`],
+      ...['--version-id', `${markers.find((marker) => marker.key === key)?.s3_version}`],
     ],
     verb: 'Undelete',
     done: resultOf(markers, 'back'),
@@ -177,8 +182,8 @@ const visible = (name) => (/^\s|\s$|\s\s|\p{Cc}/u.test(name) ? JSON.stringify(na
 
 /** @typedef {{ bucket: string, folder: string, chosen: Set<string> }} Shown */
 
-/** @type {(shown: Shown, listed: Answers['objects'], keepsVersions: boolean) => Content} */
-function objectTable({ bucket, folder, chosen }, { folders, objects }, keepsVersions) {
+/** @type {(shown: Shown, listed: Answers['objects'], versioning?: string | null) => Content} */
+function objectTable({ bucket, folder, chosen }, { folders, objects }, versioning) {
   /** @type {{ key: string, object?: StoredObject }[]} */
   const rows = [...folders.map((key) => ({ key })), ...objects.map((object) => ({ key: object.key, object }))];
   const several = choice(chosen, objects);
@@ -187,7 +192,7 @@ function objectTable({ bucket, folder, chosen }, { folders, objects }, keepsVers
     details({ bucket, key }),
     download(['Download', key], [{ bucket, key }]),
     share({ bucket, key }),
-    remove(['Delete', key], bucket, [{ key, ...object }], keepsVersions),
+    remove(['Delete', key], bucket, [{ key, ...object }], versioning),
   ];
   return [
     table(
@@ -213,7 +218,7 @@ function objectTable({ bucket, folder, chosen }, { folders, objects }, keepsVers
         'Download chosen',
         all.map(({ key }) => ({ bucket, key })),
       ),
-      remove('Delete chosen', bucket, all, keepsVersions),
+      remove('Delete chosen', bucket, all, versioning),
     ]),
   ];
 }
@@ -228,9 +233,9 @@ function versionTable({ bucket, folder, chosen }, after, versions) {
   const several = choice(chosen, deleted);
   /** @param {Version} row */
   const buttons = (row) => {
-    const { key, id } = row;
+    const { key, version } = row;
     if (row.is_delete_marker) return deleted.includes(row) && undelete(['Undelete', key], bucket, [row]);
-    return [details({ bucket, key, id }), download(['Download', key], [{ bucket, key, version: id }])];
+    return [details({ bucket, key, version }), download(['Download', key], [{ bucket, key, version }])];
   };
   return [
     table(
@@ -249,7 +254,7 @@ function versionTable({ bucket, folder, chosen }, after, versions) {
         ],
         ['Size', (row) => (row.is_delete_marker ? badge('deleted', 'info') : bytes(row.size_bytes)), 'number'],
         ['Modified', (row) => time(row.modified_unix_ms)],
-        ['Version', (row) => row.version, 'long'],
+        ['Version', (row) => row.s3_version, 'long'],
         ['Actions', buttons, 'actions'],
       ],
       'There are no versions here.',
@@ -292,7 +297,7 @@ export function browser(bucket, prefix, hasVersions) {
           h('button', { class: 'main', onclick: () => askForFiles(bucket, folder) }, 'Upload'),
         ),
         !listed && note('The service of this bucket has not answered yet.'),
-        objects && objectTable(shown, objects, versioning === 'enabled'),
+        objects && objectTable(shown, objects, versioning),
         versions && versionTable(shown, query.after, versions.versions),
         (listed?.next || query.after) &&
           bar(
