@@ -1,4 +1,4 @@
-//! `moves`: the cost of moving data. Writes a report, and updates the manual.
+//! `moves`: the cost of moving data. Writes a report.
 //!
 //! Moves: maintenance, rebuild, return, join, removal and a deep scrub, each under a foreground load.
 //! Then one node is slow, first with `slow-nodes report` and then with `slow-nodes demote`.
@@ -48,7 +48,7 @@ pub struct Arguments {
     /// GiB to write before anything moves
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=16))]
     gib: u64,
-    /// File for the report. The manual then stays as it is
+    /// File for the report
     #[arg(long, value_name = "FILE", overrides_with = "output")]
     output: Option<PathBuf>,
 }
@@ -108,9 +108,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     cluster.stop()?;
     let output = manual::report_path(arguments.output.as_deref(), "moves.md");
     manual::write_report(&output, &report::write(arguments, &machine, &phases, &slow, verified)?)?;
-    if arguments.output.is_none() {
-        manual::update("moves", &arguments.command(), &machine, &report::summary(&phases, &slow))?;
-    }
     let violations = Vec::from_iter(phases.iter().flat_map(Phase::violations).chain(slow.violations()));
     ensure!(violations.is_empty(), "limits exceeded: {}", violations.join("; "));
     Ok(())

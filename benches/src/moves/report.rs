@@ -1,4 +1,4 @@
-//! Builds the report of a run, and its summary for the manual.
+//! Builds the report of a run.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ use crate::moves::{
     Arguments, DOWN_OUT, FOREGROUND_CLIENTS, FOREGROUND_RATE, MOVED_RATIO_MAX, NODES, P99_RATIO_MAX, Phase,
     REPLICAS, SLICE, SlowNode, p99_us, ratio, worst_slice_us,
 };
-use crate::shared::{machine, table};
+use crate::shared::machine;
 
 pub fn write(
     arguments: &Arguments,
@@ -23,34 +23,6 @@ pub fn write(
     add_phases(&mut page, phases)?;
     add_slow_node(&mut page, slow)?;
     Ok(page + "\nThe machine:\n\n" + &machine::list(machine))
-}
-
-pub fn summary(phases: &[Phase], slow: &SlowNode) -> String {
-    let p99 = |writes: &[Write]| format!("{:.0} µs", p99_us(writes));
-    let worst = format!("p99 of the worst {} s", SLICE.as_secs());
-    let heads = ["move", "data", "time", "p99 at rest", "p99", &worst, "longest wait"].map(str::to_owned);
-    let row = |phase: &Phase| {
-        vec![
-            phase.name.to_owned(),
-            format!("{} MiB", phase.moved_bytes >> 20),
-            format!("{:.1} s", phase.time.as_secs_f64()),
-            p99(&phase.quiet),
-            p99(&phase.during),
-            format!("{:.0} µs", worst_slice_us(&phase.during)),
-            format!("{} ms", longest_ms(&phase.during)),
-        ]
-    };
-    let mut text = String::new();
-    let rows = Vec::from_iter(std::iter::once(heads.into()).chain(phases.iter().map(row)));
-    table::add(&mut text, "The latencies are those of the clients' writes.", &rows);
-    text + &format!(
-        "\nA slow node, which hangs for {} ms half of the time, raises the p99 from {} to {}.\n\
-         With `slow-nodes demote`, clients do not wait for it, and the p99 is {}.\n",
-        PAUSE.as_millis(),
-        p99(&slow.quiet),
-        p99(&slow.waiting),
-        p99(&slow.demoted),
-    )
 }
 
 fn introduction(arguments: &Arguments, verified: u64) -> String {

@@ -21,7 +21,7 @@
 //! - While clients work, the counted bytes of one window exceed the rate by at most one push.
 //!
 //! Cost: a rebuild takes longer where several nodes share a core or a device.
-//! There, the floor is most of the rate. `benches/run moves` measures this (docs/performance.md).
+//! There, the floor is most of the rate. `benches/run moves` measures this.
 //!
 //! Rejected
 //! - A rate that the operator sets, as in Ceph and vSAN: it is right only for the load of that day.
