@@ -205,6 +205,7 @@ fn every_call_has_a_handler() {
         "Files for ",
         "Stores for ",
         "Points for ",
+        "Backups for ",
         "Work for ",
     ];
     let handlers = rust_files().into_iter().filter(is_handler).map(|file| file.text);

@@ -59,9 +59,28 @@ impl Bucket {
         after: Option<ValueCursor>,
         limit: u32,
     ) -> Result<ListValuesReply, ObjectError> {
-        let object = self.check(None)?;
-        let request =
-            proto::ListValuesRequest { bucket: self.name.clone(), prefix: prefix.to_owned(), after, limit };
+        self.values(prefix, after, limit, false).await
+    }
+
+    /// Like [`Bucket::list_values`], with the `details` of each value. Nodes of 0.4.0 leave these out.
+    pub async fn describe_values(
+        &self,
+        prefix: &str,
+        after: Option<ValueCursor>,
+        limit: u32,
+    ) -> Result<ListValuesReply, ObjectError> {
+        self.values(prefix, after, limit, true).await
+    }
+
+    async fn values(
+        &self,
+        prefix: &str,
+        after: Option<ValueCursor>,
+        limit: u32,
+        with_details: bool,
+    ) -> Result<ListValuesReply, ObjectError> {
+        let (object, bucket, prefix) = (self.check(None)?, self.name.clone(), prefix.to_owned());
+        let request = proto::ListValuesRequest { bucket, prefix, after, limit, with_details };
         let reply =
             self.client.gateways.call::<calls::ListValues>(Target::Bucket(&self.name), false, request);
         reply.await.map_err(|source| ObjectError::Cluster { object, source })

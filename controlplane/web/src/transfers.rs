@@ -64,7 +64,7 @@ pub async fn find_value(
 ) -> Result<Option<SavedValue>, Failure> {
     let mut after = None;
     loop {
-        let page = bucket.list_values(key, after, VALUES_PER_CALL).await?;
+        let page = bucket.describe_values(key, after, VALUES_PER_CALL).await?;
         let found = page.values.into_iter().find(|value| value.key == key && is_wanted(value));
         after = page.next.filter(|next| next.key == key);
         if found.is_some() || after.is_none() {

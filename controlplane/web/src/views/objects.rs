@@ -1,11 +1,11 @@
 //! The objects of a bucket, one folder at a time, their versions, and its rules. Like the data, they need a ticket.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
-use prost::Message;
 use serde::Deserialize;
 use serde_json::json;
 use xsan_client::view::id;
-use xsan_meta_core::proto::{BucketRecord, Value};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{SavedValue, ValueCursor};
 
@@ -58,23 +58,19 @@ pub async fn list(caller: Caller, Query(Range { bucket, prefix, mut after, .. })
 pub async fn versions(caller: Caller, Query(range): Query<Range>) -> Answer {
     let bucket = caller.bucket("ListValues", &range.bucket).await?;
     let after = ValueCursor { key: range.after, version: range.after_version };
-    let page = bucket.list_values(&range.prefix, Some(after), ROWS_MAX as u32).await?;
+    let page = bucket.describe_values(&range.prefix, Some(after), ROWS_MAX as u32).await?;
     let next = page.next.map(
         |next| json!({ "after": next.key, "after_version": next.version.map(|number| number.to_string()) }),
     );
     Ok(Json(json!({ "versions": Vec::from_iter(page.values.iter().map(version)), "next": next })))
 }
 
-/// A value as its service stores it.
-fn record(value: &SavedValue) -> Value {
-    Value::decode(&value.record[..]).unwrap_or_default()
-}
-
 /// Several values can have the `s3_version` null in turn, but `version` names only one.
 fn version(value: &SavedValue) -> serde_json::Value {
+    let is_null = value.details.as_ref().is_some_and(|details| details.is_null);
     json!({
         "key": value.key, "version": id(value.id), "size_bytes": value.size_bytes,
-        "s3_version": if record(value).is_null { "null".to_owned() } else { id(value.id) },
+        "s3_version": if is_null { "null".to_owned() } else { id(value.id) },
         "modified_unix_ms": value.modified_unix_ms, "is_delete_marker": value.is_delete_marker,
     })
 }
@@ -97,20 +93,22 @@ pub async fn details(
             .await?;
     let missing = || Failure::new(Code::ObjectNotFound, format!("object {key} was deleted"));
     let value = found.filter(|value| !value.is_delete_marker).ok_or_else(missing)?;
-    let Value { attributes, checksum, part_count, .. } = record(&value);
-    let (mut view, attributes) = (version(&value), attributes.unwrap_or_default());
+    let mut view = version(&value);
+    let too_old =
+        || Failure::new(Code::UpgradeUnfinished, format!("the details of object {key} need newer nodes"));
+    let details = value.details.ok_or_else(too_old)?;
     view["details"] = json!({
         "etag": value.etag,
-        "checksum": checksum.map(|one| format!("{} {}", one.algorithm, one.value)),
-        "part_count": part_count,
-        "writer": attributes.client_id,
-        "headers": Vec::from_iter(attributes.headers),
-        "tags": Vec::from_iter(attributes.tags.into_iter().map(|tag| (tag.key, tag.value))),
-        "acl": attributes.acl,
-        "locked_until_unix_ms": attributes.retention.map(|retention| retention.until_unix_ms),
-        "is_compliance": attributes.retention.is_some_and(|retention| retention.is_compliance),
-        "has_legal_hold": attributes.has_legal_hold,
-        "is_sealed": attributes.sealing.is_some(),
+        "checksum": (!details.checksum.is_empty()).then_some(details.checksum),
+        "part_count": details.part_count,
+        "writer": details.writer,
+        "headers": Vec::from_iter(BTreeMap::from_iter(details.headers)),
+        "tags": Vec::from_iter(BTreeMap::from_iter(details.tags)),
+        "acl": details.acl,
+        "locked_until_unix_ms": details.locked_until_unix_ms,
+        "is_compliance": details.is_compliance,
+        "has_legal_hold": details.has_legal_hold,
+        "is_sealed": details.is_sealed,
     });
     Ok(Json(view))
 }
@@ -118,10 +116,9 @@ pub async fn details(
 /// The settings of a bucket that S3 has made.
 pub async fn rules(caller: Caller, Query(Named { name }): Query<Named>) -> Answer {
     let saved = caller.bucket("SaveBucket", &name).await?.saved().await?;
-    let lock = BucketRecord::decode(&saved.record[..]).unwrap_or_default().lock;
     Ok(Json(json!({
         "access_policy": saved.access_policy,
         "rules": saved.rules,
-        "lock": lock.map(|lock| json!({ "days": lock.days, "is_compliance": lock.is_compliance })),
+        "lock": saved.lock.map(|lock| json!({ "days": lock.days, "is_compliance": lock.is_compliance })),
     })))
 }

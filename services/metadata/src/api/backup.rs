@@ -64,6 +64,9 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
         has_access_policy: publicity::has_policy(&record),
         access_policy: publicity::policy(&record),
         record: record.encode_to_vec(),
+        lock: record
+            .lock
+            .map(|lock| proto::DefaultLock { days: lock.days, is_compliance: lock.is_compliance }),
     })
 }
 
@@ -116,12 +119,30 @@ pub async fn list(
                 modified_unix_ms: value.modified_unix_ms,
                 is_delete_marker: value.is_delete_marker,
                 record: value.encode_to_vec(),
+                details: request.with_details.then(|| details(value.clone())),
                 etag: value.etag,
             }
         }));
     }
     let next = page.is_truncated.then_some(ValueCursor { key: page.last_key, version: page.last_id });
     Ok(proto::ListValuesReply { values, next })
+}
+
+fn details(value: Value) -> proto::ValueDetails {
+    let attributes = value.attributes.unwrap_or_default();
+    proto::ValueDetails {
+        is_null: value.is_null,
+        checksum: value.checksum.map(|one| format!("{} {}", one.algorithm, one.value)).unwrap_or_default(),
+        part_count: value.part_count,
+        writer: attributes.client_id,
+        headers: attributes.headers.into_iter().collect(),
+        tags: attributes.tags.into_iter().map(|tag| (tag.key, tag.value)).collect(),
+        acl: attributes.acl,
+        locked_until_unix_ms: attributes.retention.map(|retention| retention.until_unix_ms),
+        is_compliance: attributes.retention.is_some_and(|retention| retention.is_compliance),
+        has_legal_hold: attributes.has_legal_hold,
+        is_sealed: attributes.sealing.is_some(),
+    }
 }
 
 /// Sends the data of the value that `record` describes. Fails with 361 if that was deleted.

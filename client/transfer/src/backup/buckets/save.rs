@@ -58,7 +58,7 @@ pub async fn save(
         }
         let (record, before) =
             (client.get_bucket(name).await.about("bucket", name)?.bucket, bucket.saved().await?);
-        let settings = SavedBucket { marks: Vec::new(), counters: Vec::new(), ..before };
+        let settings = SavedBucket { marks: Vec::new(), counters: Vec::new(), lock: None, ..before };
         let conflicts = record.as_ref().map_or(0, |record| record.conflicts);
         saver.writer.add(&Entry { settings: Some(settings.into()), conflicts, ..Entry::default() })?;
         saver.walk(own_file).await?;
