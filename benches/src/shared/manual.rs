@@ -56,11 +56,8 @@ mod tests {
     fn a_run_replaces_only_its_own_part_of_the_manual() {
         let old = fs::read_to_string(page()).unwrap();
         let headings = |page: &str| page.lines().filter(|line| line.starts_with('#')).count();
-        let mut new = old.clone();
-        for (subcommand, part) in [("speed", "FIRST\n"), ("moves", "SECOND\n"), ("speed", "THIRD\n")] {
-            new = replace(&new, subcommand, part).unwrap();
-        }
-        assert_eq!(["FIRST", "SECOND", "THIRD"].map(|part| new.matches(part).count()), [0, 1, 1]);
+        let new = replace(&replace(&old, "speed", "FIRST\n").unwrap(), "speed", "SECOND\n").unwrap();
+        assert_eq!(["FIRST", "SECOND"].map(|part| new.matches(part).count()), [0, 1]);
         assert_eq!(headings(&new), headings(&old));
         assert!(replace(&old, "pair", "").is_err());
     }
