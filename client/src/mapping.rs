@@ -159,20 +159,19 @@ impl Initiator {
         {
             // A tenant does not see the exports of others.
             let controllers = controllers(&status);
-            let is_other = |uuid: String| export.is_none_or(|ended| ended.uuid != uuid);
-            let uuid_of = |namespace: PathBuf| line(namespace.join("uuid"));
-            let has_others = controllers.iter().cloned().flat_map(entries).filter_map(uuid_of).any(is_other);
-            if !has_others {
+            if uuids_at(&controllers).iter().all(|uuid| export.is_some_and(|ended| ended.uuid == *uuid)) {
                 disconnect(controllers).await;
             }
         }
-        match export.filter(|_| !is_forced).and_then(|export| device_with(&export.uuid)) {
+        // A repeated call no longer finds the export.
+        let uuid = export.map(|export| export.uuid.clone()).or_else(|| kept_by_lost_path(&status));
+        match uuid.filter(|_| !is_forced).and_then(|uuid| device_with(&uuid)) {
             Some(device) => Err(unusable(
                 format!(
-                    "its export has ended, but {} stays, and its requests wait for a path that is down",
+                    "the export of {} has ended, but it stays, and its requests wait for a path that is down",
                     device.display()
                 ),
-                "start the node of that path, or end the path with nvme disconnect -d; nvme list-subsys shows it; repeating this command does not end it",
+                "start the node of that path, or end the path with nvme disconnect -d; nvme list-subsys shows it",
             )),
             None => Ok(export.is_some()),
         }
@@ -307,6 +306,19 @@ impl Initiator {
 fn has_address_part(controller: &Path, key: &str, value: &str) -> bool {
     let address = line(controller.join("address")).unwrap_or_default();
     address.split(',').any(|part| part.split_once('=') == Some((key, value)))
+}
+
+/// The UUIDs of the namespaces that these paths have.
+fn uuids_at(controllers: &[PathBuf]) -> Vec<String> {
+    controllers.iter().flat_map(entries).filter_map(|namespace| line(namespace.join("uuid"))).collect()
+}
+
+/// Returns the UUID of a namespace that the live paths have dropped. A lost path cannot learn that.
+fn kept_by_lost_path(status: &NvmeHostStatus) -> Option<String> {
+    let (live, lost): (Vec<_>, Vec<_>) = controllers(status).into_iter().partition(|one| is_live(one));
+    let mut present = uuids_at(&live);
+    present.extend(status.exports.iter().map(|export| export.uuid.clone()));
+    uuids_at(&lost).into_iter().find(|uuid| !live.is_empty() && !present.contains(uuid))
 }
 
 fn leads_to_former(status: &NvmeHostStatus, controller: &Path) -> bool {

@@ -101,8 +101,13 @@ fn unmap_fails_while_a_dead_path_keeps_the_device() {
     let dead = if active_node(&cluster) == 1 { 2 } else { 1 };
     cluster.kill_node(dead).unwrap();
     guest.wait("grep connecting /sys/class/nvme/*/state").unwrap();
-    let refusal = guest.try_run("xsan-cli volume unmap other --host web").unwrap().1;
-    assert!(refusal.contains("stays, and its requests wait"), "{refusal}");
+    let unmap = "xsan-cli volume unmap other --host web";
+    for _ in 0..2 {
+        let refusal = guest.try_run(unmap).unwrap().1;
+        assert!(refusal.contains("stays, and its requests wait"), "{refusal}");
+    }
+    guest.run("echo 1 > $(dirname $(grep -l connecting /sys/class/nvme/*/state))/delete_controller").unwrap();
+    guest.run(&format!("{unmap} | grep 'was not mapped'")).unwrap();
 }
 
 /// A cluster with the volume `vm` of two replicas, and a guest that it does not know.
