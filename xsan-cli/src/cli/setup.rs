@@ -32,6 +32,7 @@ use xsan_trust::token::Token;
 
 use super::confirm;
 use super::token::{Ticket, join_command};
+use crate::cli::change::with_changed;
 use crate::failure::{Failure, Shown};
 use crate::text::time;
 use plan::Plan;
@@ -120,11 +121,11 @@ pub async fn run_init(options: InitOptions, as_json: bool) -> Result<String, Fai
     let mut arguments = vec!["--init-cluster".to_owned(), "--secure".to_owned()];
     arguments.extend(options.trusted_network.then(|| "--trusted-network".to_owned()));
     let (config, node) = start(plan, arguments, "", options.host.yes, as_json).await?;
-    let tokens = create_tokens(&config).await;
+    let (tokens, is_changed) = (create_tokens(&config).await, node.is_some());
     let service = service::take_over(&config, node).await?;
     let (commands, expires_unix_ms) = tokens?;
     if as_json {
-        let mut value = facts(&config, service);
+        let mut value = with_changed(facts(&config, service), is_changed);
         (value["join_commands"], value["expires_unix_ms"]) = (commands.into(), expires_unix_ms.into());
         return Ok(json(value));
     }
@@ -153,8 +154,13 @@ pub async fn run_join(options: JoinOptions, as_json: bool) -> Result<String, Fai
         }
         return Err(failure);
     }
+    let is_changed = node.is_some();
     let service = service::take_over(&config, node).await?;
-    Ok(if as_json { json(facts(&config, service)) } else { summary(&config, service) })
+    Ok(if as_json {
+        json(with_changed(facts(&config, service), is_changed))
+    } else {
+        summary(&config, service)
+    })
 }
 
 /// Refuses a member of another cluster than that of the token. Their names are often the same.

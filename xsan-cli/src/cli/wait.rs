@@ -1,7 +1,9 @@
 //! The option `--wait` of commands that answer a question: they ask again until the answer is yes.
 
+use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 
+use xsan_common::logging::output::note;
 use xsan_common::process::exit;
 
 use super::values::interval;
@@ -19,7 +21,7 @@ pub struct WaitOption {
 impl WaitOption {
     /// Also waits for a cluster that does not answer, because its nodes may be starting.
     pub async fn until_done(&self, ask: impl AsyncFn() -> Result<Shown, Failure>) -> Result<Shown, Failure> {
-        let started = Instant::now();
+        let (started, mut owes_note) = (Instant::now(), stderr().is_terminal());
         loop {
             let answer = ask().await;
             let may_change = match &answer {
@@ -28,6 +30,9 @@ impl WaitOption {
             };
             if !may_change || self.wait.is_none_or(|wait| started.elapsed() >= wait) {
                 return answer;
+            }
+            if std::mem::take(&mut owes_note) {
+                note("note: waiting; without --wait, the command shows why");
             }
             tokio::time::sleep(PAUSE).await;
         }

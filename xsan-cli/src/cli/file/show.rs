@@ -177,12 +177,9 @@ pub async fn quota(
         xsan_common::logging::output::note("note: the quota is new, and its content is still being counted");
     }
     let view = QuotaView::of(&place.file_system, &quota);
-    if as_json {
-        return Ok(json(crate::cli::change::with_changed(view, is_changed)));
-    }
     let limit = |max: Option<String>| max.map_or_else(|| ", no limit".to_owned(), |max| format!(" of {max}"));
-    Ok(facts(&[
-        ("Quota of", view.directory),
+    let text = facts(&[
+        ("Quota of", view.directory.clone()),
         (
             "Used",
             format!(
@@ -192,7 +189,11 @@ pub async fn quota(
             ),
         ),
         ("Files", format!("{}{}", view.file_count, limit(view.files_max.map(|max| max.to_string())))),
-    ]))
+    ]);
+    Ok(match (bytes, files, as_json) {
+        (None, None, false) => text,
+        _ => crate::cli::change::reported(view, text, is_changed, as_json),
+    })
 }
 
 #[cfg(test)]
