@@ -97,7 +97,10 @@ impl Meta {
             (true, false) => report.problems,
         };
         let finding = |MetaProblem { store, code, message, bucket }| {
+            let is_restored = code == u32::from(Code::VolumeIncomplete.number());
             let (check, object, error) = match store {
+                0 if is_restored => (Check::RestoreUnfinished, format!("bucket {bucket}"), 0),
+                _ if is_restored => (Check::RestoreUnfinished, catalog.store(store)?.describe(), 0),
                 _ if !bucket.is_empty() => (Check::BucketRuleFlawed, format!("bucket {bucket}"), 0),
                 _ if code == u32::from(Code::WebhookBehind.number()) => {
                     (Check::WebhookFailing, catalog.store(store)?.describe(), 0)

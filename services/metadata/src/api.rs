@@ -1,6 +1,6 @@
 //! The service `Objects`, through which the SDK and xsan-cli use buckets. `files` has the service `Files`.
 
-mod backup;
+pub mod backup;
 mod files;
 mod put;
 mod undelete;

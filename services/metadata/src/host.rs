@@ -17,7 +17,7 @@ use xsan_meta_core::proto::stores_server::Stores;
 use xsan_meta_core::proto::{Appointed, Locate, Refusal, Reply, Request, TaggedReply, TaggedRequest};
 use xsan_meta_gateway::{Gateway, Link, LocalServices, Place};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::{ObjectStore, ServiceStats};
+use xsan_protocol::proto::{ObjectStore, ServiceStats, StoreKind};
 
 use crate::notifier::Notifier;
 use crate::problems::Problems;
@@ -61,6 +61,19 @@ impl Host {
         let report = self.runners().get(&store.id).map(|(_, runner)| runner.check()).ok_or_else(absent)?;
         let report = report.await.map_err(|_| absent())?;
         report.map_err(|failure| Refusal::because(failure.code(), store.describe(), failure))
+    }
+
+    /// Asks the file systems whose services run here for the mark of a restore.
+    pub fn find_marks(&self) -> Vec<(ObjectStore, oneshot::Receiver<Option<String>>)> {
+        let catalog = self.link.catalog();
+        // The read of a lost page would end the service.
+        let is_asked = |store: &&ObjectStore| {
+            store.kind() == StoreKind::Files && !store.is_snapshot() && !store.has_lost_data
+        };
+        let ask = |(id, (_, runner)): (&u64, &(ObjectStore, Runner))| {
+            Some((catalog.store(*id).filter(is_asked)?.clone(), runner.find_mark()))
+        };
+        self.runners().iter().filter_map(ask).collect()
     }
 
     /// Runs until the process ends.

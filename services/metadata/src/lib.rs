@@ -130,7 +130,8 @@ async fn run(config: NodeConfig) -> std::io::Result<()> {
         problems: problems.clone(),
     };
     tokio::spawn(parts.clone().serve_grpc(Arc::clone(&host)).boxed());
-    tokio::spawn(flaws::watch(gateway.clone(), parts.guard.trust.clone(), node, problems.clone()).boxed());
+    let trust = parts.guard.trust.clone();
+    tokio::spawn(flaws::watch(gateway.clone(), Arc::clone(&host), trust, node, problems.clone()).boxed());
     tokio::spawn(parts.serve_s3().boxed());
     tokio::spawn(quotas::count_buckets(gateway.clone(), node).boxed());
     tokio::spawn(host.follow_catalog(gateway.clone()).boxed());

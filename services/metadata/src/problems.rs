@@ -6,6 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::MetaProblem;
 
+/// Begins the keys of `set_flaws`.
+const FLAW: &str = "flaw ";
+
 /// The problems by their object. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Problems(Arc<Mutex<BTreeMap<String, MetaProblem>>>);
@@ -24,17 +27,16 @@ impl Problems {
         }
     }
 
-    /// Replaces all flaws in the rules of buckets. Each has the name of its bucket.
-    pub fn set_flaws<'a>(&self, flaws: impl Iterator<Item = (&'a String, String)>) {
+    /// Replaces all flaws of buckets and file systems.
+    pub fn set_flaws(&self, flaws: Vec<MetaProblem>) {
         let mut all = self.lock();
-        let known = BTreeMap::from_iter(all.extract_if(.., |_, problem| !problem.bucket.is_empty()));
-        for (bucket, flaw) in flaws {
-            let object = format!("bucket {bucket}");
-            let message = format!("{object}: {flaw}");
-            if !known.contains_key(&object) {
-                tracing::warn!("{message}");
+        let known = BTreeMap::from_iter(all.extract_if(.., |key, _| key.starts_with(FLAW)));
+        for flaw in flaws {
+            let key = format!("{FLAW}{} {} {}", flaw.code, flaw.store, flaw.bucket);
+            if !known.contains_key(&key) {
+                tracing::warn!("{}", flaw.message);
             }
-            all.insert(object, MetaProblem { message, bucket: bucket.clone(), ..MetaProblem::default() });
+            all.insert(key, flaw);
         }
     }
 

@@ -16,6 +16,7 @@ use xsan_meta_core::proto::{Reply, Request};
 use xsan_meta_core::{Action, Ending, Fault, Now, Service};
 use xsan_meta_gateway::{Gateway, Link};
 use xsan_protocol::error::Code;
+use xsan_protocol::files::{RESTORE_MARK, escape};
 use xsan_protocol::proto::{Clocks, ObjectStore, RecordEventRequest, StoreKind};
 
 use crate::database::{Database, Snapshot};
@@ -90,6 +91,7 @@ enum Event {
     Fenced(u64),
     Clocks(Clocks),
     Check(oneshot::Sender<Result<Report, Failure>>),
+    FindMark(oneshot::Sender<Option<String>>),
     Failed(Failure),
     Stop,
 }
@@ -153,6 +155,13 @@ impl Runner {
         let (caller, report) = oneshot::channel();
         let _ = self.events.send(Event::Check(caller));
         report
+    }
+
+    /// Finds the mark of a restore in a file system. It needs no session, for which the next service would wait.
+    pub fn find_mark(&self) -> oneshot::Receiver<Option<String>> {
+        let (caller, mark) = oneshot::channel();
+        let _ = self.events.send(Event::FindMark(caller));
+        mark
     }
 
     /// Drops `caller` if the service ends without an answer.
@@ -266,6 +275,11 @@ impl Driver {
                         let database = Arc::clone(&self.database);
                         let report = move || Ok(check(Box::new(database.snapshot()?))?);
                         self.runtime.spawn_blocking(move || drop(caller.send(report())));
+                    }
+                    Event::FindMark(caller) => {
+                        let mark =
+                            service.oldest_name()?.filter(|name| name.starts_with(RESTORE_MARK.as_bytes()));
+                        _ = caller.send(mark.map(|name| escape(&name)));
                     }
                     Event::Clocks(clocks) => service.on_clocks(now(), clocks),
                     Event::Failed(failure) => return Err(failure),

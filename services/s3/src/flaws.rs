@@ -1,6 +1,7 @@
 //! Finds the stored rules of a bucket that S3 would refuse today, for `health`. They stay in force as they are.
 
-use xsan_meta_gateway::{Gateway, Result};
+use xsan_meta_core::proto::BucketRecord;
+use xsan_meta_gateway::Gateway;
 use xsan_s3_rights::Policy;
 use xsan_trust::Trust;
 
@@ -17,8 +18,7 @@ impl Inspector {
     }
 
     /// Describes the first flaw of a bucket's expiry rules, of its policy, and of its notifications.
-    pub async fn flaw(&self, bucket: &str) -> Result<Option<String>> {
-        let record = self.0.gateway.bucket(bucket).await?.settings().await?;
+    pub fn flaw(&self, bucket: &str, record: &BucketRecord) -> Option<String> {
         let of_policy = record.documents.get(settings::POLICY).and_then(|text| {
             let policy = Policy::parse_stored(bucket, text);
             let checked = policy.and_then(|policy| policy.check_effect(|one| self.0.is_foreign(one, bucket)));
@@ -32,10 +32,6 @@ impl Inspector {
                 rule.id, rule.webhook
             )
         });
-        Ok(expiry_flaw(&record)
-            .into_iter()
-            .chain(of_policy)
-            .chain(of_notices)
-            .reduce(|a, b| format!("{a}; {b}")))
+        expiry_flaw(record).into_iter().chain(of_policy).chain(of_notices).reduce(|a, b| format!("{a}; {b}"))
     }
 }

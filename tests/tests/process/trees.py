@@ -28,6 +28,16 @@ def cli(*words, fails=None):
     return json.loads(done.stdout or "null")
 
 
+def wait_unfinished(objects):
+    deadline = time.monotonic() + 60
+    while True:
+        found = json.loads(subprocess.run([os.environ["CLI"], "--json", "health"], capture_output=True, check=False).stdout)
+        if [one["object"] for one in found if one["code"] == "RESTORE_UNFINISHED"] == objects:
+            return
+        assert time.monotonic() < deadline, found
+        time.sleep(0.2)
+
+
 def acl(user, group, others=0):
     """The owner and the mask have all rights but execution; user 7 and the group have the given ones."""
     entries = [(1, 6, -1), (2, user, 7), (4, group, -1), (0x10, 6, -1), (0x20, others, -1)]
@@ -158,6 +168,9 @@ class Trees(unittest.TestCase):
         cli("file", "put", "/dev/null", "half:/XSAN-RESTORE-INCOMPLETE-1")
         cli("backup", "create", "half:", "-r", repository, fails="was killed")
         cli("backup", "restore", "home:", "--name", "half", "-r", repository, fails="was killed")
+        wait_unfinished(["file system half"])
+        cli("file", "rm", "half:/XSAN-RESTORE-INCOMPLETE-1")
+        wait_unfinished([])
         cli("fs", "delete", "half", "--yes")
 
     def test_snap_shows_each_directory_as_it_was_to_those_who_could_see_it(self):

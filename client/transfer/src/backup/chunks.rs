@@ -28,8 +28,6 @@ use crate::error::backup::Damage;
 pub const CHUNK_BYTES: u64 = 1 << 20;
 /// Small files or objects that are read or written at a time.
 pub const SMALL_IN_FLIGHT: usize = 16;
-/// Begins the name of the first file or object of a restore, which removes it at its end.
-pub const MARK: &str = "XSAN-RESTORE-INCOMPLETE";
 
 /// An entry of a tree.
 pub trait TreeEntry: Message + Default + 'static {

@@ -7,20 +7,22 @@ mod save;
 
 use prost::Message;
 use xsan_client::FileSystem;
-use xsan_protocol::files::escape;
+use xsan_protocol::files::{RESTORE_MARK, escape};
 use xsan_protocol::proto::{DirectoryQuota, FileAttribute, FileInfo};
 
 pub use restore::{check_free, restore};
 pub use save::save;
 
-use super::chunks::{Chunk, MARK, TreeEntry};
+use super::chunks::{Chunk, TreeEntry};
 use crate::error::TransferError;
 use crate::error::backup::BackupError;
 
 /// Refuses a file system whose restore has not ended.
 async fn check_complete(files: &FileSystem, name: &str) -> Result<(), TransferError> {
     let first = files.list("/").next().await?.unwrap_or_default().into_iter().next();
-    let Some(mark) = first.filter(|first| first.name.starts_with(MARK.as_bytes())) else { return Ok(()) };
+    let Some(mark) = first.filter(|first| first.name.starts_with(RESTORE_MARK.as_bytes())) else {
+        return Ok(());
+    };
     Err(BackupError::FileSystemIncomplete { name: name.to_owned(), mark: escape(&mark.name) }.into())
 }
 

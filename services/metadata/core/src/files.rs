@@ -31,7 +31,7 @@ use crate::tables::Transaction;
 
 pub use crate::check::{Report, check};
 pub use attributes::{ACCESS_ACL, DEFAULT_ACL, attribute_flag};
-pub(crate) use names::check_assumed;
+pub(crate) use names::{check_assumed, oldest_name};
 
 /// The inode of the root directory.
 pub const ROOT: u64 = 1;

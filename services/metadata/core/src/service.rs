@@ -184,6 +184,11 @@ impl<C> Service<C> {
         Ok(())
     }
 
+    /// The oldest name in the root of a file system. It may not be in the log yet.
+    pub fn oldest_name(&self) -> Result<Option<bytes::Bytes>, Fault> {
+        files::oldest_name(&self.tables.begin())
+    }
+
     /// Whether it serves a snapshot that has had no client for a while. The driver then ends it.
     pub fn is_unused(&self) -> bool {
         self.sessions.is_empty()

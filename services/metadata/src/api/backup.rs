@@ -70,6 +70,14 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
     })
 }
 
+/// Returns the key that shows a restore that has not ended. An operator accepts the bucket by deleting it.
+pub async fn find_mark(bucket: &Bucket, record: &BucketRecord) -> Result<Option<String>, Refusal> {
+    let Some(key) = record.documents.get(RESTORE) else { return Ok(None) };
+    let prefix = String::from_utf8_lossy(key).into_owned();
+    let page = bucket.call(List { prefix: prefix.clone(), limit: 1, ..List::default() }).await?;
+    Ok(page.items.into_iter().map(|item| item.key).find(|key| *key == prefix))
+}
+
 pub async fn mark(
     gateway: &Gateway,
     request: proto::MarkBucketRequest,

@@ -16,6 +16,10 @@ TOMORROW = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0) +
 SHOWN = ["ETag", "LastModified", "ContentType", "Metadata", "TagCount", "ChecksumCRC32"]
 
 
+def unfinished():
+    return [one["object"] for one in json.loads(try_cli("health").stdout) if one["code"] == "RESTORE_UNFINISHED"]
+
+
 def content(bucket):
     """All versions and delete markers, without their ids."""
     versions, markers = [], []
@@ -112,11 +116,13 @@ class Backups(OwnBuckets):
         self.assertIn("bucket continued lacks the objects of damaged files", try_cli("backup", *restore).stderr)
         self.assertEqual(self.read(Bucket="continued", Key="a"), self.read(Bucket=self.bucket, Key="a"))
         self.assertIn("XSAN-RESTORE-INCOMPLETE", try_cli("backup", "create", "continued/", *self.place).stderr)
+        self.until(lambda: unfinished() == ["bucket continued"], "health is silent")
         s3.put_object(Bucket="continued", Key="d", Body=b"newer")
         part.write_bytes(whole)
         self.assertIn("except for 1 keys", try_cli("backup", *restore).stderr)
         self.assertEqual(content("continued")[0][:-1], content(self.bucket)[0][:-1])
         self.assertEqual(self.read(Bucket="continued", Key="d"), b"newer")
+        self.until(lambda: not unfinished(), "the finding stays")
 
     def test_restores_may_overlap_and_keep_null_versions(self):
         s3.put_object(Bucket=self.bucket, Key="XSAN-RESTORE-INCOMPLETE-of-a-client", Body=b"null")

@@ -11,10 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_client::{Bucket, ControlClient, ObjectClient, PutOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue, SavedBucket};
 
 use super::{Entry, find_mark, has, values_of};
-use crate::backup::chunks::{Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
+use crate::backup::chunks::{Content, Parts, SMALL_IN_FLIGHT, for_each};
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
 use crate::backup::source;
@@ -96,7 +97,7 @@ pub async fn restore(
 }
 
 fn mark_of(point: &Point, with_rules: bool) -> String {
-    format!("{MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" })
+    format!("{RESTORE_MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" })
 }
 
 fn check_name(point: &Point, saved: &SavedBucket, name: &str, with_rules: bool) -> Result<(), TransferError> {

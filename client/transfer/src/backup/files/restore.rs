@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use xsan_client::{ControlClient, Exact, FileChange, FileSystem, ObjectClient, PutFileOptions};
 use xsan_protocol::error::Code;
-use xsan_protocol::files::FileKind;
+use xsan_protocol::files::{FileKind, RESTORE_MARK};
 use xsan_protocol::proto::NewFile;
 
 use super::{Entry, check_complete};
-use crate::backup::chunks::{Chunk, Content, MARK, Parts, SMALL_IN_FLIGHT, for_each};
+use crate::backup::chunks::{Chunk, Content, Parts, SMALL_IN_FLIGHT, for_each};
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
 use crate::error::backup::BackupError;
@@ -57,7 +57,7 @@ pub async fn restore(
     }
     let filler =
         Filler { files: ObjectClient::new(client).file_system(name), parts, done_bytes: Arc::default() };
-    let mark = format!("/{MARK}-{}", point.id);
+    let mark = format!("/{RESTORE_MARK}-{}", point.id);
     let work = monitor.meter(Stage::Restore).during(
         &filler.done_bytes,
         point.size_bytes,
@@ -85,7 +85,8 @@ async fn refuse_present(client: &ControlClient, name: &str) -> TransferError {
 pub async fn check_free(client: &ControlClient, name: &str) -> Result<(), TransferError> {
     match client.get_file_system(name).await {
         Ok(_) => Err(refuse_present(client, name).await),
-        Err(_) => Ok(()),
+        Err(error) if error.code() == Code::FileSystemNotFound => Ok(()),
+        Err(error) => Err(error).about("file system", name),
     }
 }
 

@@ -35,6 +35,12 @@ pub fn check_assumed(txn: &Transaction, assumed: &[AssumedName]) -> Result<(), S
     Err(Refusal { stale, ..Refusal::new(Code::FileStale, first) }.into())
 }
 
+/// The name that a listing of the root shows first.
+pub fn oldest_name(txn: &Transaction) -> Result<Option<Bytes>, Fault> {
+    let table = keys::cookies(ROOT);
+    Ok(txn.first::<Cookie>(&table, &table)?.map(|(_, cookie)| cookie.name))
+}
+
 impl Tree<'_, '_> {
     fn name(&self, directory: u64, name: &[u8]) -> Result<Option<Name>, Stop> {
         if name.len() > NAME_BYTES_MAX {

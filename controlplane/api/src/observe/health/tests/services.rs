@@ -121,14 +121,15 @@ fn a_webhook_that_fails_is_reported() {
     assert_eq!(Vec::from_iter(found(&state, answers).into_iter().map(|(code, _)| code)), [code]);
 }
 
-/// The process test `s3::each_call_obeys_keys_tenants_and_policies` provokes it.
+/// The process tests `s3::each_call_obeys_keys_tenants_and_policies` and `s3::backups_restore_buckets` provoke them.
 #[test]
-fn a_flawed_rule_of_a_bucket_is_reported() {
-    let (state, mut answers) = (state(3, 3), answers(3, &[]));
-    let (code, object) = ("BUCKET_RULE_FLAWED", "bucket photos");
-    let finding = proto::HostFinding { code: code.into(), object: object.into(), ..Default::default() };
-    answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
-    assert_eq!(found(&state, answers), pairs(&[(code, object)]));
+fn a_flawed_rule_and_an_unfinished_restore_of_a_bucket_are_reported() {
+    for code in ["BUCKET_RULE_FLAWED", "RESTORE_UNFINISHED"] {
+        let (state, mut answers, object) = (state(3, 3), answers(3, &[]), "bucket photos");
+        let finding = proto::HostFinding { code: code.into(), object: object.into(), ..Default::default() };
+        answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
+        assert_eq!(found(&state, answers), pairs(&[(code, object)]));
+    }
 }
 
 #[test]
