@@ -60,12 +60,12 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
         BackupError::InTheWay { .. } => "restore a copy under another name with --name; or remove that first".into(),
         BackupError::Guest { .. } => "follow the message, then repeat the command".into(),
         BackupError::BucketIncomplete { mark, .. } => {
-            format!("repeat that restore with its point and options; or delete the object {mark} to keep the bucket as it is").into()
+            format!("repeat the restore that the object {mark} names; or choose another --name; or delete that object to keep the bucket as it is").into()
         }
         BackupError::KeysWritten { .. } => "for their saved values, restore the point under another name".into(),
         BackupError::PolicyNamesBucket { .. } => "leave out --name, or --with-rules".into(),
         BackupError::RepositoryInside { .. } => "choose a repository outside this bucket".into(),
-        BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name".into(),
+        BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name; a restore that was killed at its start leaves an empty one, which you can delete".into(),
         BackupError::FileSystemIncomplete { mark, .. } => {
             format!("wait for it; else delete the file system, or remove /{mark} to keep it as it is").into()
         }

@@ -108,7 +108,8 @@ class Backups(OwnBuckets):
     def test_a_failed_restore_continues(self):
         for key in "abcd":
             s3.put_object(Bucket=self.bucket, Key=key, Body=random.randbytes(7 * MIB))
-        self.save()
+        s3.create_bucket(Bucket="beside")
+        self.save("beside/")
         part = next(self.repository.glob("*/*.000001"))
         whole = part.read_bytes()
         part.write_bytes(bytes(len(whole)))
@@ -117,12 +118,26 @@ class Backups(OwnBuckets):
         self.assertEqual(self.read(Bucket="continued", Key="a"), self.read(Bucket=self.bucket, Key="a"))
         self.assertIn("XSAN-RESTORE-INCOMPLETE", try_cli("backup", "create", "continued/", *self.place).stderr)
         self.until(lambda: unfinished() == ["bucket continued"], "health is silent")
+        # The two points have the same id.
+        self.fails(340, "restore", "beside/", "--name", "continued", *self.place)
         s3.put_object(Bucket="continued", Key="d", Body=b"newer")
         part.write_bytes(whole)
         self.assertIn("except for 1 keys", try_cli("backup", *restore).stderr)
         self.assertEqual(content("continued")[0][:-1], content(self.bucket)[0][:-1])
         self.assertEqual(self.read(Bucket="continued", Key="d"), b"newer")
         self.until(lambda: not unfinished(), "the finding stays")
+
+    def test_a_bucket_that_cannot_take_its_mark_is_deleted_again(self):
+        s3.put_object(**self.at, Body=b"1")
+        self.save()
+        s3.create_bucket(Bucket="tight-full")
+        s3.put_object(Bucket="tight-full", Key="a", Body=random.randbytes(4 * MIB))
+        cli("quota", "set", "tight-", "--used", "1MiB", "--yes")
+        self.until(lambda: try_cli("object", "put", "tight-full/b", __file__).returncode, "the quota does not apply")
+        restore = ["restore", self.bucket, "--name", "tight-new", *self.place]
+        self.fails(397, *restore)
+        self.assertNotIn("tight-new", [one["name"] for one in cli("bucket", "list")])
+        cli("quota", "delete", "tight-", "--yes")
 
     def test_restores_may_overlap_and_keep_null_versions(self):
         s3.put_object(Bucket=self.bucket, Key="XSAN-RESTORE-INCOMPLETE-of-a-client", Body=b"null")

@@ -1,7 +1,7 @@
 //! Makes a new bucket from a point. The same command continues a restore that has failed.
 //!
 //! Invariants
-//! - The bucket has a mark until it is complete.
+//! - The bucket has a mark from before its first value until it is complete.
 //! - No value that a client has written meanwhile is deleted or covered.
 //! - The service takes each saved value once, in its order. So restores of one point may overlap.
 
@@ -42,12 +42,17 @@ pub async fn restore(
     };
     check_name(point, saved, &name, with_rules)?;
     let (bucket, mut cancellations) = (ObjectClient::new(client).bucket(&name), monitor.cancellations()?);
-    let mark = mark_of(point, with_rules);
     request.conflicts = *conflicts;
-    let continues = is_begun(client, &bucket, &mark).await?;
+    let (mark, continues) = find_begun(client, &bucket, point, with_rules).await?;
     if !continues {
         client.create_bucket(request).await.about("bucket", &name)?;
-        bucket.put(&mark, MARK_TEXT, &PutOptions::default()).await?;
+        // Without its mark, the bucket would pass for a complete one.
+        if let Err(cause) = put_mark(&bucket, &mark).await {
+            if let Err(kept) = bucket.delete_bucket().await {
+                monitor.warn(format_args!("bucket {name} is incomplete; delete it: {kept}"));
+            }
+            return Err(cause);
+        }
     }
     let settings = |is_last| RestoreBucketRequest {
         name: String::new(),
@@ -76,10 +81,6 @@ pub async fn restore(
         return Err(damage);
     }
     match &filled {
-        Err(cause) if cause.code() == Code::Denied && !continues => {
-            filler.bucket.delete(&mark, &[]).await?;
-            filler.bucket.delete_bucket().await?;
-        }
         Err(_) => monitor
             .warn(format_args!("bucket {name} is incomplete; restore {} again to continue", point.name())),
         Ok(()) if !with_rules && !saved.rules.is_empty() => {
@@ -96,8 +97,10 @@ pub async fn restore(
     }
 }
 
-fn mark_of(point: &Point, with_rules: bool) -> String {
-    format!("{RESTORE_MARK}-{}{}", point.id, if with_rules { "-with-rules" } else { "" })
+/// The service learns the key first, so that it knows each mark that clients see.
+async fn put_mark(bucket: &Bucket, mark: &str) -> Result<(), TransferError> {
+    bucket.restore_settings(RestoreBucketRequest { key: mark.to_owned(), ..Default::default() }).await?;
+    Ok(bucket.put(mark, MARK_TEXT, &PutOptions::default()).await.map(drop)?)
 }
 
 fn check_name(point: &Point, saved: &SavedBucket, name: &str, with_rules: bool) -> Result<(), TransferError> {
@@ -123,21 +126,34 @@ pub async fn check(
         let saved = entries.first().and_then(|first| first.settings.as_deref());
         saved.map_or(Ok(()), |saved| check_name(point, saved, name, with_rules))?;
     }
-    is_begun(client, &ObjectClient::new(client).bucket(name), &mark_of(point, with_rules)).await
+    Ok(find_begun(client, &ObjectClient::new(client).bucket(name), point, with_rules).await?.1)
 }
 
-/// Whether the bucket exists with this mark. It refuses any other bucket of that name.
-async fn is_begun(client: &ControlClient, bucket: &Bucket, mark: &str) -> Result<bool, TransferError> {
-    let name = bucket.name().to_owned();
+/// Returns the mark of a restore, and whether the bucket exists with it. It refuses any other bucket of that name.
+async fn find_begun(
+    client: &ControlClient,
+    bucket: &Bucket,
+    point: &Point,
+    with_rules: bool,
+) -> Result<(String, bool), TransferError> {
+    let (name, rules) = (bucket.name().to_owned(), if with_rules { "-with-rules" } else { "" });
+    // The points of one backup share their id.
+    let source = source::bucket(&point.volume).unwrap_or_default();
+    let own = format!("{RESTORE_MARK}-{source}@{}{rules}", point.id);
     match client.get_bucket(&name).await {
-        Err(error) if error.code() == Code::BucketNotFound => Ok(false),
-        Err(error) => Err(error).about("bucket", &name),
-        Ok(_) if has(bucket, mark).await? => Ok(true),
-        Ok(_) => match find_mark(bucket).await? {
-            Some(mark) => Err(BackupError::BucketIncomplete { name, mark }.into()),
-            None => Err(BackupError::BucketExists { name }.into()),
-        },
+        Err(error) if error.code() == Code::BucketNotFound => return Ok((own, false)),
+        found => drop(found.about("bucket", &name)?),
     }
+    // Up to release 0.4.0, a mark has only the id.
+    for mark in [own, format!("{RESTORE_MARK}-{}{rules}", point.id)] {
+        if has(bucket, &mark).await? {
+            return Ok((mark, true));
+        }
+    }
+    Err(match find_mark(bucket).await? {
+        Some(mark) => BackupError::BucketIncomplete { name, mark }.into(),
+        None => BackupError::BucketExists { name }.into(),
+    })
 }
 
 struct Filler<'a> {

@@ -1,6 +1,6 @@
 //! Makes a new file system from a point.
 //!
-//! Invariant: its root has a mark until it is complete. After a failure it is deleted again, unless the command is killed.
+//! Invariant: its root has a mark from before its first file until it is complete. A failure deletes it again; a kill does not.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use super::{Entry, check_complete};
 use crate::backup::chunks::{Chunk, Content, Parts, SMALL_IN_FLIGHT, for_each};
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
+use crate::backup::source;
 use crate::error::backup::BackupError;
 use crate::error::{About, TransferError};
 use crate::exact::{is_upgraded, kept_attributes};
@@ -57,7 +58,8 @@ pub async fn restore(
     }
     let filler =
         Filler { files: ObjectClient::new(client).file_system(name), parts, done_bytes: Arc::default() };
-    let mark = format!("/{RESTORE_MARK}-{}", point.id);
+    let mark =
+        format!("/{RESTORE_MARK}-{}@{}", source::file_system(&point.volume).unwrap_or_default(), point.id);
     let work = monitor.meter(Stage::Restore).during(
         &filler.done_bytes,
         point.size_bytes,
