@@ -82,6 +82,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     ("volume create web-1 --size 4MiB --if-absent", "differs", "size_bytes is 8388608, not 4194304"),
     ("volume clone web-2@base copy --if-absent", "differs", "no clone of web-2@base"),
     ("snapshot create web-1@base copy@base --if-absent", "differs", "copy@base is missing"),
+    ("snapshot create web-1@base web-2@all --if-absent", "differs", "another point in time"),
     ("policy create gold --iops-max 4000 --if-absent", "differs", "iops_max is 5000, not 4000"),
     ("bucket create web-photos --conflicts vector --if-absent", "differs", "timestamp, not vector"),
     ("fs create home --policy gold --if-absent", "differs", "not gold"),

@@ -159,8 +159,8 @@ pub async fn differences(client: &ControlClient, command: &ScheduleCommand) -> R
     let fields = |plan: &BackupPlan, is_encrypted: bool| {
         serde_json::json!({
             "volumes": plan.volumes, "guests": plan.guests, "pools": plan.pools, "prefixes": plan.prefixes,
-            "all": plan.all, "repository": plan.repository, "node": plan.node, "every_ms": plan.every_ms,
-            "at_ms": plan.phase_ms, "late_after_ms": plan.late_after_ms, "chain_max": plan.chain_max,
+            "all": plan.all, "repository": plan.repository.trim_end_matches('/'), "node": plan.node,
+            "every_ms": plan.every_ms, "at_ms": plan.phase_ms, "late_after_ms": plan.late_after_ms, "chain_max": plan.chain_max,
             "keep": plan.keep, "keep_daily": plan.keep_daily, "keep_weekly": plan.keep_weekly,
             "keep_monthly": plan.keep_monthly, "endpoint": plan.endpoint, "region": plan.region,
             "ca_bundle": plan.ca_bundle, "access_key": plan.access_key, "is_encrypted": is_encrypted,

@@ -355,6 +355,9 @@ async fn snapshots(client: &ControlClient, names: &[String]) -> Result<Option<Va
             None => differences.push(format!("{name} is missing")),
         }
     }
+    let is_later = |view: &&Value| view["created_unix_ms"] != views[0]["created_unix_ms"];
+    let names = views.iter().filter(is_later).filter_map(|view| view["name"].as_str());
+    differences.extend(names.map(|name| format!("{name} is from another point in time")));
     match views.first().and_then(|view| view["name"].as_str()) {
         None => Ok(None),
         Some(_) if differences.is_empty() => Ok(Some(views.into())),

@@ -122,7 +122,9 @@ pub async fn remove(places: Vec<Remote>, options: RemoveOptions, as_json: bool) 
     // All questions precede the first removal.
     for place in places {
         match removable(&place, options).await {
-            Err(failure) if options.force && failure.code() == Code::PathNotFound => {}
+            Err(failure)
+                if options.force
+                    && matches!(failure.code(), Code::PathNotFound | Code::FileSystemNotFound) => {}
             result => trees.extend(batch.check(result).map(|info| (place, info))),
         }
         if batch.is_stopped {
