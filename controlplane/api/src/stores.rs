@@ -164,7 +164,7 @@ pub async fn delete_file_system(
             Some(known) if known.kind() == StoreKind::Files => {
                 mounts::check_unmounted(context, &known.name).await?;
                 for snapshot in
-                    Vec::from_iter(state.file_snapshots(known).filter(|one| state.is_scheduled(one.data)))
+                    Vec::from_iter(state.file_snapshots(known).filter(|one| state.goes_with_file_system(one)))
                 {
                     mounts::check_unmounted(context, &snapshot.name).await?;
                 }

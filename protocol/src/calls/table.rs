@@ -36,7 +36,7 @@ cluster! {
     ResizeVolume: Tenant changes Repeatable,
         tenant(name: volume) -> whole,
         sdk[resize_volume(request) -> Volume];
-    /// Like `delete_volume`. Returns the names of the scheduled snapshots that were deleted with it.
+    /// Like `delete_volume`. Returns the names of the snapshots that were deleted with it.
     DeleteVolume: Tenant changes Once,
         tenant(name: volume) -> whole,
         sdk[delete_volume_and_list(name: &str) -> Vec<String> = snapshots];

@@ -131,6 +131,9 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
     guards::deleted_points_leave_no_versions(&repositories[1]);
     guards::a_proxy_is_used_only_for_its_scheme_and_hosts(&repositories[1], &other);
     a_restore_keeps_the_policy(&repositories[0], &source, &other);
+    // Only the snapshot of the user stands in the way.
+    once_closed(&source, "snapshot delete --yes vm@own");
+    once_closed(&source, "volume delete --yes vm");
 }
 
 /// Regression: the volume got the policy `default`, and so lost its code and its encryption.

@@ -171,7 +171,9 @@ class Trees(unittest.TestCase):
         wait_unfinished(["file system half"])
         cli("file", "rm", "half:/XSAN-RESTORE-INCOMPLETE-1")
         wait_unfinished([])
+        cli("backup", "create", "half:", "-r", repository)
         cli("fs", "delete", "half", "--yes")
+        self.assertFalse(cli("file", "rm", "half:/any", "--if-present")["changed"])
 
     def test_snap_shows_each_directory_as_it_was_to_those_who_could_see_it(self):
         self.assert_errno(errno.ENOENT, os.stat, self.b / ".snap")

@@ -448,7 +448,10 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 }
                 (false, true) => format!("volume {name} deleted"),
                 (false, false) => {
-                    format!("volume {name} deleted, with its scheduled snapshots: {}", join(snapshots))
+                    format!(
+                        "volume {name} deleted, with the snapshots of its schedules and backups: {}",
+                        join(snapshots)
+                    )
                 }
             })
         }

@@ -84,14 +84,19 @@ impl ClusterState {
         self.file_snapshots(self.catalog.store(known.store)?).find(|snapshot| snapshot.known() == *known)
     }
 
-    /// Returns the snapshots that are deleted with a file system: those of its schedule.
+    /// Whether a snapshot is deleted with its file system. Those of schedules and of backups are.
+    pub fn goes_with_file_system(&self, snapshot: &FileSnapshot) -> bool {
+        self.is_scheduled(snapshot.data) || self.goes_as_backup(&snapshot.name)
+    }
+
+    /// Returns the snapshots that are deleted with a file system.
     pub(super) fn check_no_file_snapshots(
         &self,
         store: &ObjectStore,
     ) -> Result<Vec<KnownFileSnapshot>, StateError> {
         self.admit_store(store, Intent::DeleteStore)?;
         let (going, left): (Vec<_>, Vec<_>) =
-            self.file_snapshots(store).partition(|one| self.is_scheduled(one.data));
+            self.file_snapshots(store).partition(|one| self.goes_with_file_system(one));
         let Some(first) = left.first() else { return Ok(going.iter().map(FileSnapshot::known).collect()) };
         Err(StateError::FileSnapshotsLeft {
             name: store.name.clone(),

@@ -45,18 +45,21 @@ impl ClusterState {
 
     /// The snapshots that are deleted with a volume. Its schedule would replace them faster than a user deletes them.
     ///
-    /// A file also takes those of its backups along, because libvirt cannot delete them.
+    /// Those of its backups go too: neither libvirt nor a script knows their names.
     pub fn deleted_with(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let has_schedule = match self.feature_level() >= FeatureLevel::GUARDS {
             true => !self.schedule_of(volume).is_empty(),
             // Earlier releases take a label for the policy.
             false => self.policies.get(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty()),
         };
-        let is_file = volume.name.contains('/') && self.feature_level() >= FeatureLevel::WHOLE_COPIES;
         self.snapshots_of(volume.id).filter(move |snapshot| {
-            has_schedule && self.is_of_schedule(snapshot)
-                || is_file && schedule::is_backup_name(&snapshot.name)
+            has_schedule && self.is_of_schedule(snapshot) || self.goes_as_backup(&snapshot.name)
         })
+    }
+
+    /// Whether a backup has taken this snapshot, which is then deleted with its volume or file system.
+    pub(super) fn goes_as_backup(&self, snapshot: &str) -> bool {
+        self.feature_level() >= FeatureLevel::WHOLE_COPIES && schedule::is_backup_name(snapshot)
     }
 
     /// Applies a command, and spares the snapshots that it would shorten without naming them.
