@@ -127,6 +127,15 @@ class Backups(OwnBuckets):
         self.assertEqual(self.read(Bucket="continued", Key="d"), b"newer")
         self.until(lambda: not unfinished(), "the finding stays")
 
+    def test_a_restore_of_release_0_4_continues(self):
+        s3.put_object(**self.at, Body=b"1")
+        self.save()
+        (point,) = cli("backup", "list", *self.place)["points"]
+        s3.create_bucket(Bucket="earlier")
+        s3.put_object(Bucket="earlier", Key=f"XSAN-RESTORE-INCOMPLETE-{point['point']}", Body=b"")
+        cli("backup", "restore", self.bucket, "--name", "earlier", *self.place)
+        self.assertEqual(content("earlier"), content(self.bucket))
+
     def test_a_bucket_that_cannot_take_its_mark_is_deleted_again(self):
         s3.put_object(**self.at, Body=b"1")
         self.save()
