@@ -9,27 +9,24 @@ dependencies_archive() {
     local cache=${XSAN_CACHE-${XDG_CACHE_HOME:-${HOME:-/nonexistent}/.cache}/xsan} compiler key
     [ -n "$cache" ] && compiler=$(rustc -vV 2>/dev/null) || return 1
     # Cargo.toml has the profiles.
-    key=$({ echo "$compiler"; cat Cargo.lock Cargo.toml; } | sha256sum | cut -c-16)
-    echo "$cache/dependencies-$key.tar"
+    key=$(cat Cargo.lock Cargo.toml | sha256sum | cut -c-16)
+    echo "$cache/dependencies-$(sha256sum <<<"$compiler" | cut -c-8)-$key.tar"
 }
 
 restore_dependencies() {
     local archive
     archive=$(dependencies_archive) || return 0
-    # The archive of other versions still has most crates.
-    if [ ! -e "$archive" ]; then archive=$(compgen -G "${archive%/*}/dependencies-*.tar" | head -n 1) || true; fi
-    if [ -e target/debug/deps ] || [ ! -e "$archive" ]; then return; fi
+    # The archive of other versions still has most crates, if the compiler is the same.
+    if [ ! -e "$archive" ]; then archive=$(compgen -G "${archive%-*}-*.tar" | head -n 1) || true; fi
+    if [ -e target/debug/build ] || [ ! -e "$archive" ]; then return; fi
     mkdir -p target
     if tar -x --no-same-owner -f "$archive" -C target; then
         echo "test: restored the compiled dependencies from $archive"
     else
         echo "test: $archive cannot be unpacked, so the dependencies are built again" >&2
-        rm -rf target/debug/{.fingerprint,build,deps} "$archive"
+        rm -rf target/debug/build "$archive"
     fi
 }
-
-# Prints a pattern for the files of each of XSAN's own units. cargo puts the hash of a unit into their names.
-own_units() { find target/debug/.fingerprint -maxdepth 1 -name 'xsan-*' | sed 's/.*-\(.*\)/*-\1*/'; }
 
 # Replaces the archive of other versions. The POSIX format keeps the exact times of files, which cargo compares.
 keep_dependencies() {
@@ -37,7 +34,7 @@ keep_dependencies() {
     archive=$(dependencies_archive) || return 0
     if [ -e "$archive" ]; then return; fi
     if mkdir -p "${archive%/*}" && rm -f "${archive%/*}"/dependencies-*.tar* &&
-        tar -c --format=posix -f "$archive.$$" -C target --exclude-from <(own_units) debug/{.fingerprint,build,deps} &&
+        tar -c --format=posix -f "$archive.$$" -C target --exclude='debug/build/xsan*' debug/build &&
         mv "$archive.$$" "$archive"; then
         echo "test: kept the compiled dependencies in $archive"
     else

@@ -588,7 +588,8 @@ async fn receive_one(reader: &mut Reader, pending: &Mutex<Pending>) -> Result<()
             // The buffer of a read has zeroes already.
             CHUNK_HOLE => {}
             CHUNK_BLOCK_STATUS if payload.len() >= 4 => {
-                let extents = payload[4..].chunks_exact(8).map(|one| (number(&one[..4]), number(&one[4..])));
+                let extents =
+                    payload[4..].as_chunks::<8>().0.iter().map(|one| (number(&one[..4]), number(&one[4..])));
                 answer.extents.insert(number(&payload[..4]), extents.collect());
             }
             _ if kind & CHUNK_ERROR != 0 && payload.len() >= 4 => {

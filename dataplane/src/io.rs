@@ -19,7 +19,7 @@ pub enum DeviceRole {
 }
 
 /// The data of one write. Most have a head and a page, or only a page.
-pub type Parts = SmallVec<[Buffer; 2]>;
+pub type Parts = SmallVec<Buffer, 2>;
 
 /// One operation for a device of a store. Its completion has the same `id`. Completions come in any order.
 #[derive(Debug)]

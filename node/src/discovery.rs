@@ -1,6 +1,5 @@
 //! Announces a node that serves, and finds a member for a node that joins without an address.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 
 use xsan_common::config::{Cluster, NodeConfig};
@@ -14,9 +13,9 @@ use super::error::NodeError;
 /// A node that joins listens for this many rounds: 10 s.
 const ROUNDS: u32 = 4;
 
-pub async fn announce(config: &NodeConfig, trust: &Trust) -> Infallible {
+pub async fn announce(config: &NodeConfig, trust: &Trust) -> ! {
     if !config.network.discovery {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let (cluster, mut has_failed) = (&config.cluster, false);
     loop {

@@ -57,8 +57,7 @@ mod tests {
         config.cluster.data_dir = directory.path().into();
         let files = config.store_files();
         let start = |args: Args, is_restored: bool| {
-            prepare(&config, Some(&config).filter(|_| !is_restored), &args, is_restored)
-                .expect("it is writable");
+            prepare(&config, (!is_restored).then_some(&config), &args, is_restored).expect("it is writable");
             Identities::load(directory.path()).expect("it is valid").expect("it exists")
         };
         let upgraded = start(Args::default(), false);

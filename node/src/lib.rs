@@ -186,7 +186,7 @@ fn keep_old_address(error: &NodeError, config: &NodeConfig, before: Option<NodeC
 }
 
 /// Reports that the node serves, stores this fact in the data directory, and announces the node from then on.
-async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> std::convert::Infallible {
+async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> ! {
     let client = ready::client(&config, trust.clone());
     notify::when_ready(ready::wait(&config, &client), READY_WAIT).await;
     probes.on_serving(client, config.numeric_id.0);

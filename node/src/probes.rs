@@ -3,7 +3,6 @@
 //! `/healthz` answers as long as xsan-node runs: a restart of the container cannot do more than it does.
 //! `/readyz` lets a rolling upgrade go on only when this node has its replicas again.
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -102,7 +101,7 @@ impl Probes {
         self.node.get_or_init(|| (client, id));
     }
 
-    async fn answer(&self, path: String) -> Result<Response<String>, Infallible> {
+    async fn answer(&self, path: String) -> Result<Response<String>, !> {
         let (status, text) = match path.as_str() {
             "/healthz" => (StatusCode::OK, "alive"),
             "/readyz" => match self.readiness().await {

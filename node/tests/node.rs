@@ -230,7 +230,7 @@ impl NamedService for Control {
 
 impl Service<http::Request<Body>> for Control {
     type Response = http::Response<Body>;
-    type Error = std::convert::Infallible;
+    type Error = !;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {

@@ -6,7 +6,6 @@
 pub(crate) mod stubs;
 
 use std::any::Any;
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::future::ready;
 use std::pin::Pin;
@@ -288,10 +287,10 @@ impl<R: Routes> NamedService for Server<R> {
 
 impl<R: Routes> Service<http::Request<Body>> for Server<R> {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Boxed<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = Boxed<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -2,8 +2,6 @@
 //!
 //! They cover the NBD client, the writer, the foreground load, fio behind a bridge, the image and the switch.
 
-#![expect(clippy::unwrap_used, reason = "a test's unwrap is its assertion")]
-
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;

@@ -4,8 +4,6 @@
 //! A test that measures time belongs in a module `timed`, and then runs alone.
 //! A failed test keeps its nodes' logs and prints their directory.
 
-#![expect(clippy::unwrap_used, reason = "a test's unwrap is its assertion")]
-
 /// All tests of these files measure time.
 #[path = "process"]
 mod timed {

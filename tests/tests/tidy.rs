@@ -2,8 +2,6 @@
 //!
 //! Each rule is its own test and lists every line that breaks it.
 
-#![expect(clippy::unwrap_used, reason = "a test's unwrap is its assertion")]
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

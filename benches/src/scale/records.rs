@@ -73,7 +73,7 @@ pub fn fill(device: &Path, volume: &Volume, pool: &Pool) -> Result<()> {
     let mut bytes = vec![0; SLOTS_AT_ONCE as usize * SLOT_SIZE];
     for first in (0..blocks).step_by(SLOTS_AT_ONCE as usize) {
         let part = &mut bytes[..(blocks - first).min(SLOTS_AT_ONCE) as usize * SLOT_SIZE];
-        for (slot, bytes) in (first..).zip(part.chunks_exact_mut(SLOT_SIZE)) {
+        for (slot, bytes) in (first..).zip(part.as_chunks_mut::<SLOT_SIZE>().0) {
             filler.record_of(slot).encode(&mut bytes[RECORD_SIZE..]);
         }
         file.write_all_at(part, superblock.records.offset + u64::from(first) * SLOT_SIZE as u64)?;

@@ -91,7 +91,7 @@ pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
 
 /// Like [`find_in_pools`], but it blocks.
 pub fn pool_file(above: &str, path: &str) -> Option<String> {
-    let whole = Some(Path::new(above).parent()?.join(path)).filter(|_| !is_ordinary_file(Path::new(path)))?;
+    let whole = Path::new(above).parent().filter(|_| !is_ordinary_file(Path::new(path)))?.join(path);
     Some(format!("{}/{}", whole.parent()?.file_name()?.to_str()?, whole.file_name()?.to_str()?))
 }
 

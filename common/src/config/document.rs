@@ -64,7 +64,7 @@ pub(super) fn text(bytes: &[u8]) -> String {
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+    let units = bytes.as_chunks::<2>().0.iter().map(|pair| unit(*pair));
     char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
 }
 
@@ -158,7 +158,7 @@ impl<'a> Document<'a> {
         };
         let object = found.value.as_object()?;
         Some(match find(object, name) {
-            Some(old) => (old.range.start..old.range.end, field),
+            Some(old) => (old.range().start..old.range().end, field),
             None => insert(object, field),
         })
     }
@@ -207,7 +207,7 @@ fn children<'a, 'v>(path: &str, value: &'v ast::Value<'a>) -> Vec<(String, usize
         ast::Value::Object(object) => {
             let fields = object.properties.iter();
             fields
-                .map(|field| (path_in(path, field.name.as_str()), field.range.start, &field.value))
+                .map(|field| (path_in(path, field.name.as_str()), field.range().start, &field.value))
                 .collect()
         }
         ast::Value::Array(array) => {
@@ -239,7 +239,7 @@ fn unreadable(value: &ast::Value) -> Option<usize> {
         ast::Value::StringLit(text) => is_bad(&text.value).then_some(text.range.start),
         ast::Value::Array(array) => array.elements.iter().find_map(unreadable),
         ast::Value::Object(object) => object.properties.iter().find_map(|field| {
-            if is_bad(field.name.as_str()) { Some(field.range.start) } else { unreadable(&field.value) }
+            if is_bad(field.name.as_str()) { Some(field.range().start) } else { unreadable(&field.value) }
         }),
         _ => None,
     }

@@ -53,7 +53,7 @@ impl TokenBucket {
         let own = WHOLE - self.ceded.load(Ordering::Relaxed);
         let cost_ns = duration_ns(amount.saturating_mul(WHOLE), rate.saturating_mul(own));
         let paid = |full_at_ns: u64| Some(full_at_ns.max(now_ns).saturating_add(cost_ns));
-        let _ = self.full_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, paid);
+        let _ = self.full_at_ns.try_update(Ordering::Relaxed, Ordering::Relaxed, paid);
     }
 
     /// Returns the use of the last `seconds`, and starts to count again.

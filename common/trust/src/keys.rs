@@ -21,7 +21,7 @@ pub struct Key(pub(crate) Arc<KeyPair>);
 impl Key {
     /// Makes a new key.
     pub fn generate() -> Self {
-        Self(Arc::new(KeyPair::generate().expect("the kernel has random numbers")))
+        Self(Arc::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the kernel has random numbers")))
     }
 
     /// Returns `None` unless the text has a key of P-256.

@@ -82,7 +82,7 @@ pub async fn accept(
         }
         return Ok(reply);
     }
-    let all = Some(GroupId::ALL.0).filter(|_| groups == lost);
+    let all = (groups == lost).then_some(GroupId::ALL.0);
     let accept = AcceptLoss {
         volumes: volumes.iter().map(|volume| volume.id.0).collect(),
         groups: reply.groups.iter().copied().chain(all).collect(),

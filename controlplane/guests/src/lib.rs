@@ -154,7 +154,7 @@ impl Guests {
         }
     }
 
-    async fn receive_reports(&self) -> Result<std::convert::Infallible, LibvirtError> {
+    async fn receive_reports(&self) -> Result<!, LibvirtError> {
         let mut helper = Helper::start(&Request::Watch).await?;
         let mut connection = xsan_control_raft::clock::now().0;
         loop {

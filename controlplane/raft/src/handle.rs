@@ -30,11 +30,11 @@ use xsan_protocol::proto;
 
 use super::campaigns::Campaigns;
 use super::channels::Channels;
+use super::heartbeats::{self, LeaderContact};
 use super::log_store::LogStore;
 use super::network::{COMMAND_BYTES_MAX, Network, SNAPSHOT_WAIT};
 use super::standing::Switches;
 use super::state_machine::StateMachine;
-use super::ticks::{self, LeaderContact};
 use super::trial::{Real, Trial};
 use super::{Raft, TypeConfig, offline};
 use crate::clock::Sleep;
@@ -82,7 +82,7 @@ pub enum StartError {
     #[error("Raft's log cannot be read: {0}")]
     Log(#[from] std::io::Error),
     #[error("Raft could not start: {0}")]
-    Fatal(#[from] openraft::errors::Fatal<TypeConfig>),
+    Fatal(#[from] RaftError<TypeConfig, openraft::ConfigError>),
     #[error("the cluster could not be founded: {0}")]
     FoundCluster(#[from] Box<RaftError<TypeConfig, openraft::errors::InitializeError<TypeConfig>>>),
 }
@@ -155,7 +155,8 @@ impl RaftHandle {
             }
             let sleep = Arc::new(Mutex::new(Sleep::new(crate::clock::now(), Instant::now())));
             let contact = LeaderContact::default();
-            tokio::spawn(ticks::pause_idle(raft.clone(), contact.clone(), timing));
+            tokio::spawn(switches.clone().lead_as_only_voter(raft.clone(), timing.heartbeat));
+            tokio::spawn(heartbeats::send(raft.clone(), timing.heartbeat));
             Ok(Self {
                 raft,
                 node,
@@ -192,7 +193,7 @@ impl RaftHandle {
     /// # Errors
     /// The log cannot be written.
     pub async fn found_cluster(&self, address: &str) -> Result<(), StartError> {
-        if self.raft.is_initialized().await? {
+        if self.raft.is_initialized().await.map_err(RaftError::<_, openraft::ConfigError>::Fatal)? {
             return Ok(());
         }
         let node = BasicNode { addr: address.to_owned() };
@@ -580,8 +581,9 @@ fn config(cluster_id: &str, timing: RaftTiming) -> Result<openraft::Config, open
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).expect("timeouts are seconds");
     openraft::Config {
         cluster_name: cluster_id.to_owned(),
-        // openraft takes this as the deadline of a heartbeat. `ticks` sets their interval.
+        // openraft takes this as the deadline of a heartbeat too. So `heartbeats` sends them in place of its timer.
         heartbeat_interval: ms(timing.heartbeat_wait()),
+        enable_tick: false,
         election_timeout_min: ms(timing.election_min),
         election_timeout_max: ms(timing.election_max),
         install_snapshot_timeout: ms(SNAPSHOT_WAIT),
@@ -593,7 +595,7 @@ fn config(cluster_id: &str, timing: RaftTiming) -> Result<openraft::Config, open
         // A restarted leader does not know the leases that it granted.
         // Its followers may have entries that its own log lacks. It would send other entries in their place.
         enable_leader_restore: Some(false),
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         ..openraft::Config::default()
     }
     .validate()

@@ -8,7 +8,7 @@
 //! - `handle` is the interface for the rest of the control plane.
 //! - `rollback` detects a data directory that was replaced by an older copy.
 //! - `offline` reads and extends the log for a recovery.
-//! - `ticks` pauses Raft's ticks while they have nothing to do.
+//! - `heartbeats` sends the leader's heartbeats, and notes a follower's last contact.
 //!
 //! Invariants
 //! - Vote and log entries are on stable media before they are acknowledged.
@@ -23,6 +23,7 @@ pub mod channels;
 pub mod clock;
 pub mod encoding;
 pub mod handle;
+mod heartbeats;
 pub mod log_store;
 mod log_writer;
 pub mod network;
@@ -34,7 +35,6 @@ pub mod sample;
 pub mod service;
 mod standing;
 pub mod state_machine;
-mod ticks;
 pub mod trial;
 
 use openraft::impls::{BasicNode, leader_id_std};

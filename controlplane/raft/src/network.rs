@@ -16,9 +16,7 @@ use futures::{FutureExt, Stream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::impls::BasicNode;
 use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -130,7 +128,7 @@ impl Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
         is_ahead: bool,
-    ) -> CallResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> pipeline::Answer {
         let send = |mut client: Client, request| async move { client.append_entries(request).await };
         let deadline = if rpc.entries.is_empty() && !is_ahead { option.soft_ttl() } else { APPEND_WAIT };
         self.call(RPCTypes::AppendEntries, &rpc, deadline, send).await
@@ -167,12 +165,8 @@ impl Peer {
 impl RaftNetworkV2<TypeConfig> for Peer {
     type SnapshotData = Vec<u8>;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> CallResult<AppendEntriesResponse<TypeConfig>> {
-        self.append(rpc, option, false).await
+    async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> Progress {
+        pipeline::progress(&rpc, self.append(rpc.clone(), option, false).await)
     }
 
     fn stream_append<'s, S>(

@@ -20,8 +20,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Fuse, FuturesOrdered};
 use futures::{FutureExt, Stream, StreamExt};
-use openraft::errors::RPCError;
-use openraft::raft::StreamAppendResult;
+use openraft::errors::{NetworkError, RPCError};
+use openraft::raft::{AppendError, AppendResult};
 
 use super::TypeConfig;
 use super::service::{Append, AppendAnswer};
@@ -32,7 +32,19 @@ const AHEAD_AFTER: Duration = Duration::from_millis(20);
 const UNANSWERED_ENTRIES_MAX: usize = 64;
 
 pub type Answer = Result<AppendAnswer, RPCError<TypeConfig>>;
-pub type Progress = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+pub type Progress = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// The meaning of an answer for the message that it belongs to.
+pub fn progress(message: &Append, answer: Answer) -> Progress {
+    let impossible = || NetworkError::new(&std::io::Error::other("a conflict before the first entry"));
+    Ok(match answer? {
+        AppendAnswer::Success => Ok(message.last_log_id()),
+        AppendAnswer::Conflict => {
+            Err(AppendError::Conflict { log_id: message.prev_log_id.ok_or_else(impossible)?, hint: None })
+        }
+        AppendAnswer::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+    })
+}
 
 /// Sends the messages of `input`, and reports the follower's progress until the first failure.
 ///
@@ -76,12 +88,10 @@ where
             let answer = self.oldest_answer().await;
             let message = self.unanswered.pop_front().expect("each answer has a message");
             self.answered.fetch_add(1, Ordering::Relaxed);
-            let previous = message.prev_log_id;
-            let last = message.entries.last().map(|entry| entry.log_id).or(previous);
-            let is_success = answer.as_ref().is_ok_and(AppendAnswer::is_success);
+            let is_success = matches!(answer, Ok(AppendAnswer::Success));
             let next_ends_here = self.unanswered.front().is_some_and(|next| next.entries.is_empty());
             if !(is_success && next_ends_here) {
-                return Some((answer.map(|answer| answer.into_stream_result(previous, last)), is_success));
+                return Some((progress(&message, answer), is_success));
             }
         }
     }

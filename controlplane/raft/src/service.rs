@@ -7,7 +7,7 @@
 
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
 use tokio::time::Instant;
@@ -26,8 +26,25 @@ type Answer = Result<Response<RaftMessage>, Status>;
 pub type Vote = VoteRequest<TypeConfig>;
 pub type VoteAnswer = VoteResponse<TypeConfig>;
 pub type Append = AppendEntriesRequest<TypeConfig>;
-pub type AppendAnswer = AppendEntriesResponse<TypeConfig>;
 pub type SnapshotAnswer = SnapshotResponse<TypeConfig>;
+
+/// A follower's answer to an `Append`, in the form that all releases send.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub enum AppendAnswer {
+    Success,
+    Conflict,
+    HigherVote(super::Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendAnswer {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// # Errors
 /// 206 `StoreCorrupt`: the body is not a vote request.
@@ -120,8 +137,8 @@ impl Receiver {
     pub async fn append_entries(&self, request: Request<RaftMessage>) -> Answer {
         let request = self.decode(request, decode_append)?;
         let passed = Instant::now();
-        let result = self.handle.raft().append_entries(request).await;
-        if result.as_ref().is_ok_and(AppendAnswer::is_success) {
+        let result = self.handle.raft().append_entries(request).await.map(AppendAnswer::from);
+        if matches!(result, Ok(AppendAnswer::Success)) {
             self.handle.contact().accepted(passed);
         }
         self.answer(result)

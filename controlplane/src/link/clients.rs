@@ -2,7 +2,6 @@
 //!
 //! Part of `server`, once per connection. `xsan_control_core::state::clients` has the rules.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -87,7 +86,7 @@ impl LinkServer {
     }
 
     /// Forgets ended processes, and records the clients from before the end of an upgrade. Never returns.
-    pub(super) async fn keep_clients(&self, attachments: &Attachments) -> Infallible {
+    pub(super) async fn keep_clients(&self, attachments: &Attachments) -> ! {
         loop {
             sleep(INTERVAL).await;
             let state = self.handle.state();

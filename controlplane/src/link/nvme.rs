@@ -2,7 +2,6 @@
 //!
 //! Each report is complete, so only the newest one counts, and a lost one does no harm.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -37,13 +36,13 @@ impl LinkServer {
     }
 
     /// Never returns.
-    pub(super) async fn keep_nvme(&self, incarnation: Incarnation, reports: &Reports) -> Infallible {
+    pub(super) async fn keep_nvme(&self, incarnation: Incarnation, reports: &Reports) -> ! {
         let (node, mut reports, mut state) =
             (self.handle.node(), reports.subscribe(), self.handle.watch_state());
         let mut peers_end = None;
         loop {
             if state.wait_for(|state| state.is_registered(node, incarnation)).await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
             let end = *peers_end.get_or_insert_with(|| Instant::now() + PEERS_WAIT);
             let awaits_peer = || {

@@ -192,7 +192,7 @@ impl LinkServer {
 
     /// Keeps this incarnation of the data process registered in the cluster state.
     /// Before that, it reports the clean stop of the incarnation `flushed`.
-    async fn register(&self, incarnation: Incarnation, flushed: Incarnation) -> std::convert::Infallible {
+    async fn register(&self, incarnation: Incarnation, flushed: Incarnation) -> ! {
         let node = self.handle.node();
         let mut state = self.handle.watch_state();
         loop {
@@ -201,7 +201,7 @@ impl LinkServer {
             match self.record.announce(incarnation, &known) {
                 Ok(true) => {}
                 // The node stops, because its data directory is an older copy.
-                Ok(false) => return std::future::pending().await,
+                Ok(false) => std::future::pending::<!>().await,
                 Err(error) => {
                     tracing::warn!("the data process cannot be announced yet: {error}");
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -222,7 +222,7 @@ impl LinkServer {
                     () = stores_open => false,
                 };
                 if is_stopped {
-                    return std::future::pending().await;
+                    std::future::pending::<!>().await;
                 }
                 continue;
             }

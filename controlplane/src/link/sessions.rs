@@ -6,7 +6,6 @@
 //! - Every open is answered within `OPEN_WAIT`, even if others take longer.
 //! - A proposed attach or detach affects only the incarnation that it was proposed for.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -295,11 +294,7 @@ impl LinkServer {
     }
 
     /// Keeps the cluster state in line with the open volumes of the data process. Never returns.
-    pub(super) async fn keep_attached(
-        &self,
-        incarnation: Incarnation,
-        attachments: &Attachments,
-    ) -> Infallible {
+    pub(super) async fn keep_attached(&self, incarnation: Incarnation, attachments: &Attachments) -> ! {
         let node = self.handle.node();
         loop {
             attachments.changed().await;

@@ -15,7 +15,7 @@ const PAGES_AT_ONCE: usize = 4;
 pub fn of_pages(bytes: &[u8]) -> impl Iterator<Item = u32> {
     assert!(bytes.len().is_multiple_of(PAGE_SIZE));
     let (runs, rest) = bytes.as_chunks();
-    runs.iter().flat_map(of_run).chain(rest.chunks_exact(PAGE_SIZE).map(crc32c))
+    runs.iter().flat_map(of_run).chain(rest.as_chunks::<PAGE_SIZE>().0.iter().map(|page| crc32c(page)))
 }
 
 fn of_run(run: &[u8; PAGES_AT_ONCE * PAGE_SIZE]) -> [u32; PAGES_AT_ONCE] {

@@ -104,7 +104,9 @@ impl Region {
 
     /// Decrypts pages that were read at `offset`.
     pub fn decrypt(&self, offset: u64, pages: &mut [u8]) {
-        for (page, offset) in pages.chunks_exact_mut(PAGE_SIZE).zip((offset..).step_by(PAGE_SIZE)) {
+        for (page, offset) in
+            pages.as_chunks_mut::<PAGE_SIZE>().0.iter_mut().zip((offset..).step_by(PAGE_SIZE))
+        {
             let Some((cipher, number)) = self.cipher_at(offset) else { continue };
             cipher.decrypt(number, page);
         }

@@ -48,7 +48,7 @@ impl Counters {
             return None;
         }
         let enter = |count| (count < max).then_some(count + 1);
-        self.connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, enter).ok()?;
+        self.connections.try_update(Ordering::Relaxed, Ordering::Relaxed, enter).ok()?;
         Some(Connection(Arc::clone(self)))
     }
 }

@@ -241,8 +241,8 @@ impl Frame {
         };
         let mut checksums = None;
         if shape.pages > 0 {
-            let entry = |entry: &[u8]| u32::from_le_bytes(entry.try_into().expect("chunks of four bytes"));
-            let table: Checksums = table.chunks_exact(4).map(entry).collect();
+            let entry = |entry: &[u8; 4]| u32::from_le_bytes(*entry);
+            let table: Checksums = table.as_chunks::<4>().0.iter().map(entry).collect();
             let lost = if let Meta::Push(push) = meta { push.lost } else { 0 };
             let is_lost = |page: usize| page < u16::BITS as usize && lost >> page & 1 == 1;
             let mut pages = crc::of_pages(bytes).zip(table.iter()).enumerate();

@@ -45,7 +45,7 @@ impl Store {
 
     pub(super) fn on_batch(&mut self, position: u64) {
         // A batch has records of few groups, so searching a list is faster than a map.
-        let mut durable = SmallVec::<[(GroupId, Seq); 32]>::new();
+        let mut durable = SmallVec::<(GroupId, Seq), 32>::new();
         let (groups, index, events) = (&mut self.groups, &mut self.index, &mut self.events);
         let (reservations, mut relearned) = (&mut self.reservations, false);
         let (payloads, pool) = (&mut self.payloads, self.pool);

@@ -393,7 +393,7 @@ impl Store {
 
     /// On a hard disk, returns the first of 64 capacity units that keep the block's units in their order.
     fn place_for(&mut self, id: u32) -> Option<u32> {
-        let block = Some(self.index.block(id)).filter(|_| self.options.is_rotational)?;
+        let block = self.options.is_rotational.then(|| self.index.block(id))?;
         block.home().or_else(|| (block.units_needed() >= HOME_UNITS_MIN).then(|| self.units.find_run(64))?)
     }
 

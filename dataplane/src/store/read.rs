@@ -103,11 +103,11 @@ struct Reading {
     pages: PageRange,
     /// `None` while the device fills the buffer, or after a failed read lost it.
     buffer: Option<BufferMut>,
-    places: SmallVec<[Place; 2]>,
+    places: SmallVec<Place, 2>,
     /// The cold units that have data in the requested pages.
     stubs: Vec<(u8, Stub)>,
     expected: Checksums,
-    segments: SmallVec<[Segment; 1]>,
+    segments: SmallVec<Segment, 1>,
     /// Number of segments whose reads are in flight.
     left: usize,
     damaged: Vec<u16>,
@@ -264,7 +264,7 @@ impl Store {
             reading.buffer = Some(buffer);
             return self.stall(number, reading);
         };
-        for (place, page) in reading.places.iter().zip(buffer.chunks_exact_mut(PAGE_SIZE)) {
+        for (place, page) in reading.places.iter().zip(buffer.as_chunks_mut::<PAGE_SIZE>().0) {
             if *place == Place::Zero {
                 page.fill(0);
             }

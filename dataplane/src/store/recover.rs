@@ -556,7 +556,7 @@ fn read_around(device: &dyn Device, offset: u64, buffer: &mut [u8]) -> io::Resul
         return Ok(());
     }
     let mut result = Ok(());
-    for (page, at) in buffer.chunks_exact_mut(PAGE_SIZE).zip((offset..).step_by(PAGE_SIZE)) {
+    for (page, at) in buffer.as_chunks_mut::<PAGE_SIZE>().0.iter_mut().zip((offset..).step_by(PAGE_SIZE)) {
         if let Err(error) = read_again(device, at, page) {
             page.fill(0);
             result = Err(error);

@@ -17,8 +17,8 @@ const fn word(value: u64, (block, page, sector): Sector, index: u64) -> u64 {
 
 /// Fills `bytes` with the content that a write of `value` leaves in these sectors.
 pub fn fill(bytes: &mut [u8], sectors: impl Iterator<Item = Sector>, value: u64) {
-    for (sector, bytes) in sectors.zip(bytes.chunks_exact_mut(SECTOR_SIZE as usize)) {
-        for (index, bytes) in (0..).zip(bytes.chunks_exact_mut(size_of::<u64>())) {
+    for (sector, bytes) in sectors.zip(bytes.as_chunks_mut::<{ SECTOR_SIZE as usize }>().0) {
+        for (index, bytes) in (0..).zip(bytes.as_chunks_mut::<8>().0) {
             bytes.copy_from_slice(&word(value, sector, index).to_le_bytes());
         }
     }
@@ -29,8 +29,8 @@ pub fn fill(bytes: &mut [u8], sectors: impl Iterator<Item = Sector>, value: u64)
 /// # Errors
 /// Some bytes come from another write or from another address.
 pub fn value_of(bytes: &[u8], sector: Sector) -> Result<u64, String> {
-    let words = bytes.chunks_exact(size_of::<u64>());
-    let mut words = words.map(|bytes| u64::from_le_bytes(bytes.try_into().expect("eight bytes")));
+    let words = bytes.as_chunks::<8>().0.iter();
+    let mut words = words.map(|bytes| u64::from_le_bytes(*bytes));
     let value = words.next().expect("a sector is longer than a word");
     match (1..).zip(words).find(|(index, found)| *found != word(value, sector, *index)) {
         None => Ok(value),

@@ -25,7 +25,11 @@ const SECTORS: usize = Sectors::BITS as usize;
 /// Returns the old page with some of its sectors replaced by new ones.
 fn torn(old: Option<&Page>, new: &[u8], landed: Sectors) -> Page {
     let mut page = old.map_or_else(|| vec![0; PAGE_SIZE], |old| old.to_vec());
-    let sectors = page.chunks_exact_mut(PAGE_SIZE / SECTORS).zip(new.chunks_exact(PAGE_SIZE / SECTORS));
+    let sectors = page
+        .as_chunks_mut::<{ PAGE_SIZE / SECTORS }>()
+        .0
+        .iter_mut()
+        .zip(new.as_chunks::<{ PAGE_SIZE / SECTORS }>().0);
     for (_, (to, from)) in sectors.enumerate().filter(|(sector, _)| landed >> sector & 1 == 1) {
         to.copy_from_slice(from);
     }
@@ -339,8 +343,8 @@ impl SimDevice {
 }
 
 /// The pages of a write, with their page numbers on the device.
-fn pages(offset: u64, parts: &[Buffer]) -> impl Iterator<Item = (u64, &[u8])> {
-    let bytes = parts.iter().flat_map(|part| part.chunks_exact(PAGE_SIZE));
+fn pages(offset: u64, parts: &[Buffer]) -> impl Iterator<Item = (u64, &[u8; PAGE_SIZE])> {
+    let bytes = parts.iter().flat_map(|part| part.as_chunks::<PAGE_SIZE>().0);
     (offset / PAGE_SIZE as u64..).zip(bytes)
 }
 
@@ -360,7 +364,7 @@ impl Device for SimDevice {
         }
         let first = offset / PAGE_SIZE as u64;
         let mut written = inner.current.range(first..).peekable();
-        for (page, to) in (first..).zip(buffer.chunks_exact_mut(PAGE_SIZE)) {
+        for (page, to) in (first..).zip(buffer.as_chunks_mut::<PAGE_SIZE>().0) {
             if inner.unreadable.contains(&page) {
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
@@ -378,7 +382,7 @@ impl Device for SimDevice {
     fn write_at(&self, offset: u64, buffer: &[u8]) -> io::Result<()> {
         assert!(offset.is_multiple_of(PAGE_SIZE as u64) && offset + buffer.len() as u64 <= self.bytes);
         let first = offset / PAGE_SIZE as u64;
-        for (page, bytes) in (first..).zip(buffer.chunks_exact(PAGE_SIZE)) {
+        for (page, bytes) in (first..).zip(buffer.as_chunks::<PAGE_SIZE>().0) {
             self.write_page(page, bytes);
         }
         Ok(())

@@ -550,7 +550,7 @@ impl VolumeClient {
         let parts = split::read(context.address, offset, length);
         if let [part] = &parts[..] {
             let segment = part.segment(self.carry_out(context, part.operation(), None).await?)?;
-            return Ok(BlockReply::Data(Segments::from_buf([segment])));
+            return Ok(BlockReply::Data(Segments::from([segment])));
         }
         let replies =
             Box::pin(self.carry_out_all(context, parts.iter().map(ReadPart::operation), PARTS_MAX)).await?;

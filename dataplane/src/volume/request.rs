@@ -180,7 +180,7 @@ pub enum BlockReply {
     Blocks(Vec<(u32, BlockContent)>),
 }
 
-pub type Segments = SmallVec<[Segment; 1]>;
+pub type Segments = SmallVec<Segment, 1>;
 
 #[derive(Clone, Debug)]
 pub enum Segment {

@@ -93,7 +93,7 @@ impl ReadPart {
 }
 
 /// Splits a read of at most `FRAME_DATA_MAX` bytes.
-pub fn read(address: Address, offset: u64, length: u64) -> SmallVec<[ReadPart; 1]> {
+pub fn read(address: Address, offset: u64, length: u64) -> SmallVec<ReadPart, 1> {
     let mut parts = SmallVec::new();
     // The bytes may start inside a page, so a part has one page less than the largest range.
     let span_max = (PAGES_PER_WRITE_MAX as u64 - u64::from(!offset.is_multiple_of(PAGE))) * PAGE;
@@ -155,7 +155,7 @@ pub fn cover(address: Address, offset: u64, length: u64) -> Vec<CoverPart> {
 ///
 /// # Panics
 /// The address of `data` and `offset` differ modulo the page size, which is a bug of the gateway.
-pub fn write(address: Address, offset: u64, data: &Buffer, fua: bool) -> SmallVec<[GroupOperation; 1]> {
+pub fn write(address: Address, offset: u64, data: &Buffer, fua: bool) -> SmallVec<GroupOperation, 1> {
     assert!(data.as_ptr() as u64 % PAGE == offset % PAGE, "write data is aligned like its offset");
     let mut parts = SmallVec::new();
     let mut taken = 0usize;

@@ -241,7 +241,7 @@ pub fn reply_frame(
             frame.header.flags |= flags::BLOCKS;
             if !blocks.is_empty() {
                 let mut list = pool.alloc(blocks.len() * 4).ok_or(Code::Busy)?;
-                for (entry, index) in list.chunks_exact_mut(4).zip(blocks) {
+                for (entry, index) in list.as_chunks_mut::<4>().0.iter_mut().zip(blocks) {
                     entry.copy_from_slice(&index.0.to_le_bytes());
                 }
                 frame.data = Some(list.freeze());
@@ -251,7 +251,7 @@ pub fn reply_frame(
             frame.header.length = units.len() as u32;
             frame.header.flags |= flags::HOLDERS;
             let mut list = pool.alloc(units.len() * 4).ok_or(Code::Busy)?;
-            for (entry, holder) in list.chunks_exact_mut(4).zip(units) {
+            for (entry, holder) in list.as_chunks_mut::<4>().0.iter_mut().zip(units) {
                 entry.copy_from_slice(&holder.map_or(NO_LAYER, |layer| layer.0).to_le_bytes());
             }
             frame.data = Some(list.freeze());
@@ -271,7 +271,7 @@ pub fn flushed_frame(pool: &'static BufferPool, number: u64, groups: &[GroupId])
     if !groups.is_empty() {
         assert!(groups.len() * 4 <= FRAME_DATA_MAX);
         let mut list = pool.alloc(groups.len() * 4).ok_or(Code::Busy)?;
-        for (entry, group) in list.chunks_exact_mut(4).zip(groups) {
+        for (entry, group) in list.as_chunks_mut::<4>().0.iter_mut().zip(groups) {
             entry.copy_from_slice(&group.0.to_le_bytes());
         }
         frame.data = Some(list.freeze());
@@ -305,21 +305,19 @@ pub fn frame_answer(mut frame: Frame) -> Result<Answer, Code> {
             if list.len() != frame.header.length as usize * 4 {
                 return Err(Code::FrameInvalid);
             }
-            let index = |entry: &[u8]| {
-                BlockIndex(u32::from_le_bytes(entry.try_into().expect("chunks of four bytes")))
-            };
-            Ok(Answer::Reply(Reply::Blocks(list.chunks_exact(4).map(index).collect()), served))
+            let index = |entry: &[u8; 4]| BlockIndex(u32::from_le_bytes(*entry));
+            Ok(Answer::Reply(Reply::Blocks(list.as_chunks::<4>().0.iter().map(index).collect()), served))
         }
         Opcode::BlockStatusReply if frame.header.flags & flags::HOLDERS != 0 => {
             let list = bytes(frame.data.take())?;
             if list.len() != frame.header.length as usize * 4 {
                 return Err(Code::FrameInvalid);
             }
-            let layer = |entry: &[u8]| {
-                let number = u32::from_le_bytes(entry.try_into().expect("chunks of four bytes"));
+            let layer = |entry: &[u8; 4]| {
+                let number = u32::from_le_bytes(*entry);
                 (number != NO_LAYER).then_some(Layer(number))
             };
-            Ok(Answer::Reply(Reply::Holders(list.chunks_exact(4).map(layer).collect()), served))
+            Ok(Answer::Reply(Reply::Holders(list.as_chunks::<4>().0.iter().map(layer).collect()), served))
         }
         Opcode::BlockStatusReply => {
             let (bits, count) = (bytes(frame.data.take())?, frame.header.length as usize);
@@ -331,9 +329,7 @@ pub fn frame_answer(mut frame: Frame) -> Result<Answer, Code> {
         }
         Opcode::FlushReply => {
             let list = frame.data.as_deref().unwrap_or_default();
-            let groups = list
-                .chunks_exact(4)
-                .map(|entry| GroupId(u32::from_le_bytes(entry.try_into().expect("chunks of four bytes"))));
+            let groups = list.as_chunks::<4>().0.iter().map(|entry| GroupId(u32::from_le_bytes(*entry)));
             Ok(Answer::Flushed(groups.collect()))
         }
         _ => Err(Code::FrameInvalid),

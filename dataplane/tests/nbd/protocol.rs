@@ -393,7 +393,7 @@ fn a_stop_fails_no_request() {
     let mut replies = Vec::new();
     // Requests that the server has not read cause a reset of the connection.
     _ = busy.stream.read_to_end(&mut replies);
-    let replies = replies.chunks_exact(16);
+    let replies = replies.as_chunks::<16>().0.iter();
     assert!(replies.len() >= 100, "only {} of the requests in flight were answered", replies.len());
     assert!(replies.clone().all(|reply| reply[4..8] == [0; 4]), "a request failed");
     let is_refused = || std::net::TcpStream::connect(server.address).is_err();

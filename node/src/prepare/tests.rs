@@ -339,7 +339,7 @@ impl NamedService for Member {
 /// Serves only the call `Join`. Other calls between control processes are not needed here.
 impl Service<http::Request<Body>> for Member {
     type Response = http::Response<Body>;
-    type Error = std::convert::Infallible;
+    type Error = !;
     type Future = BoxFuture<Self::Response, Self::Error>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {

@@ -32,7 +32,7 @@ pub fn crc64(bytes: &[u8]) -> u64 {
 /// The length of `data` is not a multiple of `PAGE_SIZE`.
 pub fn page_checksums(data: &[u8]) -> Checksums {
     assert!(data.len().is_multiple_of(PAGE_SIZE));
-    data.chunks_exact(PAGE_SIZE).map(crc32c).collect()
+    data.as_chunks::<PAGE_SIZE>().0.iter().map(|page| crc32c(page)).collect()
 }
 
 /// The CRC32C of each page of some data. Those of a small request need no allocation, and clones share the others.

@@ -14,10 +14,8 @@ const BACKGROUND_MAX: u16 = u16::MAX;
 
 /// Lets the kernel send long requests, and many at once.
 pub fn widen(config: &mut KernelConfig) {
-    // Older kernels lack some of these. They only make requests faster.
-    for flag in [InitFlags::FUSE_ASYNC_DIO, InitFlags::FUSE_PARALLEL_DIROPS] {
-        let _ = config.add_capabilities(flag);
-    }
+    // Older kernels lack it. It only makes requests faster.
+    let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
     config.set_max_write(REQUEST_MAX).expect("16 MiB are possible");
     config.set_max_background(BACKGROUND_MAX).expect("only 0 is refused");
 }

@@ -149,7 +149,7 @@ async fn keep_mounted(args: &Args, config: &NodeConfig) -> Result<(), Failure> {
     let report_ready = async {
         notify::when_ready(server.wait_ready(), READY_WAIT).await;
         tracing::info!(directory = %directory.display(), "the pools are ready");
-        std::future::pending::<std::convert::Infallible>().await
+        std::future::pending::<!>().await
     };
     let (stop, stops) = watch::channel(false);
     let mut signalled = async || tokio::select! { _ = terminate.recv() => {} _ = interrupt.recv() => {} };

@@ -1,7 +1,7 @@
 //! The program that waits for a request: its thread, and its signals.
 //!
 //! The kernel lets the program wait until the request is answered, even if it should end.
-//! Its requests to interrupt others do not reach this program, because `fuser` refuses them.
+//! This program refuses the kernel's requests to interrupt others.
 
 use std::fs;
 

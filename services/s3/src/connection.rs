@@ -1,6 +1,5 @@
 //! Accepts connections, and bounds their number and the time that a client may hold one without progress.
 
-use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
@@ -32,11 +31,7 @@ const LINGER: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves each connection in a task of its own.
-pub async fn accept(
-    listener: listen::Listeners,
-    dispatcher: Arc<Dispatcher>,
-    options: Options,
-) -> Infallible {
+pub async fn accept(listener: listen::Listeners, dispatcher: Arc<Dispatcher>, options: Options) -> ! {
     let (connections_max, options) = (options.connections_max, Arc::new(options));
     let served = Arc::new(Semaphore::new(connections_max));
     let accepted = Arc::new(Semaphore::new(connections_max + REFUSALS_MAX));

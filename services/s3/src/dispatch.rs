@@ -2,7 +2,6 @@
 //!
 //! CORS, the URL for health checks and the reply of a long copy are made here, because s3s has no place for them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -53,6 +52,10 @@ impl Dispatcher {
         let mut config = S3Config::default();
         config.xml_max_body_size = DOCUMENT_BYTES_MAX;
         config.post_object_max_file_size = 0;
+        config.enable_sig_v2 = true;
+        // The calls check the length of a body themselves. A probe passes the body of an upload on.
+        (config.put_object_max_size, config.custom_route_max_body_size) = (None, None);
+        config.normalize_content_length = false;
         config.presigned_url_max_skew_time_secs = CLOCK_SKEW_MAX.as_secs() as u32;
         let access = Access::new(gateway.clone(), options.guard.trust.clone());
         let mut builder = S3ServiceBuilder::new(Calls(access.clone()));
@@ -76,7 +79,7 @@ impl Dispatcher {
         self: Arc<Self>,
         request: Request<Incoming>,
         client: Arc<Client>,
-    ) -> Result<HttpResponse, Infallible> {
+    ) -> Result<HttpResponse, !> {
         let id = format!("{:016X}", self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let exchange = Arc::new(Exchange::new(id, Arc::clone(&self.memory), client));
         let (mut head, incoming) = request.into_parts();
@@ -251,7 +254,7 @@ fn early_reply(call: BoxFuture<'static, HttpResponse>) -> HttpResponse {
         Some((text.slice_ref(text.strip_prefix(XML_DECLARATION).unwrap_or(&text)), None))
     });
     let all = stream::iter([Bytes::from_static(XML_DECLARATION)]).chain(rest);
-    let mut reply = Response::new(wire::blob(all.map(Ok::<_, Infallible>)).into());
+    let mut reply = Response::new(wire::blob(all.map(Ok::<_, !>)).into());
     reply.headers_mut().insert(CONTENT_TYPE, XML);
     reply
 }

@@ -33,7 +33,6 @@ pub mod restore;
 mod settings;
 mod wire;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use xsan_meta_gateway::Gateway;
@@ -56,11 +55,7 @@ pub struct Options {
 }
 
 /// Serves S3. Dropping the future closes the listener; open connections go on.
-pub fn serve(
-    listener: xsan_rpc::listen::Listeners,
-    gateway: Gateway,
-    options: Options,
-) -> Boxed<'static, Infallible> {
+pub fn serve(listener: xsan_rpc::listen::Listeners, gateway: Gateway, options: Options) -> Boxed<'static, !> {
     Box::pin(async move {
         let dispatcher = Arc::new(Dispatcher::new(gateway, &options));
         connection::accept(listener, dispatcher, options).await

@@ -458,7 +458,7 @@ fn read_block(store: &mut Store, host: &Host, group: GroupId, key: BlockKey) -> 
             continue;
         }
         let bytes = read_pages(store, host, group, key, range)?;
-        for (index, page) in bytes.chunks_exact(PAGE_SIZE).enumerate() {
+        for (index, page) in bytes.as_chunks::<PAGE_SIZE>().0.iter().enumerate() {
             if page.iter().any(|byte| *byte != 0) {
                 pages.insert(range.first + index as u16, page.to_vec());
             }

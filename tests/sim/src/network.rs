@@ -247,8 +247,7 @@ impl World {
     fn break_silent(&mut self, id: ConnectionId, since: u64) {
         let Some(mut connection) = self.net.connections.remove(&id) else { return };
         if !std::mem::replace(&mut connection.broken, true) {
-            for side in 0..2 {
-                let direction = &mut connection.directions[side];
+            for (side, direction) in connection.directions.iter_mut().enumerate() {
                 direction.outbox.clear();
                 direction.wire.truncate(self.random.index(direction.wire.len() + 1));
                 let last = direction.wire.back().map_or(self.now, |(due, _)| *due);

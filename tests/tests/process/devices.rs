@@ -244,7 +244,7 @@ fn clients_continue_when_the_pool_of_a_thin_device_is_full() {
     let mut read = vec![0; PAGES_AT_ONCE as usize * PAGE_SIZE];
     for first in firsts {
         client.read(first * PAGE_SIZE as u64, &mut read).unwrap();
-        for (page, bytes) in (first..).zip(read.chunks_exact(PAGE_SIZE)) {
+        for (page, bytes) in (first..).zip(read.as_chunks::<PAGE_SIZE>().0) {
             assert_eq!(Stamp::generation_of(bytes, page, SEED), Ok(1));
         }
     }

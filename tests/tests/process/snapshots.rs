@@ -240,7 +240,7 @@ fn snapshots_under_load_show_one_point_in_time() {
         let mut snapshot = cluster.connect(1, name).unwrap();
         let mut content = vec![0; PAGES as usize * PAGE];
         snapshot.read(0, &mut content).unwrap();
-        let newest = content.chunks_exact(PAGE).map(number_in).max().unwrap();
+        let newest = content.as_chunks::<PAGE>().0.iter().map(|page| number_in(page)).max().unwrap();
         let before = writes.iter().filter(|(_, done)| done < begin).count() as u64;
         let after = writes.iter().filter(|(started, _)| started < end).count() as u64;
         assert!((before..=after).contains(&newest), "{name}: {newest} is not in {before}..={after}");

@@ -2,7 +2,6 @@
 //!
 //! Keys and versions have types of their own, because they may be longer than `check_lengths` allows for names.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -94,9 +93,9 @@ pub enum ObjectCommand {
 pub struct Opaque(String);
 
 impl FromStr for Opaque {
-    type Err = Infallible;
+    type Err = !;
 
-    fn from_str(text: &str) -> Result<Self, Infallible> {
+    fn from_str(text: &str) -> Result<Self, !> {
         Ok(Self(text.to_owned()))
     }
 }

@@ -321,7 +321,7 @@ impl Point {
         let (key, stored, name) =
             (self.key(repository)?, self.stored_part(repository, index)?, self.part_file(index));
         let plain = match self.parts[index].plain_bytes {
-            None => Some(stored).filter(|_| key.is_none()),
+            None => key.is_none().then_some(stored),
             Some(length) if u64::from(length) > FILE_BYTES_MAX => None,
             Some(length) => unpack(stored, &name, key.as_ref(), length as usize),
         };

@@ -30,12 +30,21 @@ pub fn choose(
         return None;
     }
     let is_usable = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
-    let proxy = Proxy::new(url.trim()).ok().filter(is_usable);
+    let proxy = Proxy::new(url.trim()).ok().filter(is_usable).and_then(|proxy| with_tunnel(&proxy));
     if proxy.is_none() {
         // The value may have a password.
         monitor.warn(format_args!("{name} names no HTTP proxy, so {host} is reached without one"));
     }
     Some((proxy?, name))
+}
+
+/// Without a tunnel, an answer of the proxy such as 404 would pass for one of the server.
+fn with_tunnel(proxy: &Proxy) -> Option<Proxy> {
+    let mut same = Proxy::builder(proxy.protocol()).host(proxy.host()).port(proxy.port()).force_tunnel(true);
+    if let Some(name) = proxy.username() {
+        same = same.username(name).password(proxy.password().unwrap_or_default());
+    }
+    same.build().ok()
 }
 
 /// Whether an entry of `no_proxy` covers a server.
@@ -69,6 +78,16 @@ fn matches(entry: &str, host: &str, port: u16) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tunnel_keeps_the_address_and_the_password_of_its_proxy() {
+        let proxy = with_tunnel(&Proxy::new("https://anna:a%40b@[fd00::1]:3128").unwrap()).unwrap();
+        assert_eq!((proxy.protocol(), proxy.host(), proxy.port()), (ProxyProtocol::Https, "[fd00::1]", 3128));
+        assert_eq!(
+            (proxy.username(), proxy.password(), proxy.force_tunnel()),
+            (Some("anna"), Some("a@b"), true)
+        );
+    }
 
     fn chosen(scheme: &str, host: &str, variables: &[(&str, &str)]) -> Option<String> {
         let variable = |name: &str| variables.iter().find(|one| one.0 == name).map(|one| one.1.to_owned());

@@ -87,14 +87,14 @@ fn qcow2(file: &Measured<'_>) -> Result<(), ImageError> {
     let features = if header[7] >= 3 { header[79] } else { 0 };
     let (cluster, has_data_file, entry_bytes) =
         (1 << bits, features & 4 != 0, if features & 16 != 0 { 16 } else { 8 });
-    for entry in file.read(big(&header[48..56]), big(&header[56..60]) * cluster)?.chunks_exact(8) {
+    for entry in file.read(big(&header[48..56]), big(&header[56..60]) * cluster)?.as_chunks::<8>().0 {
         file.need(big(entry) & OFFSET, cluster)?;
     }
     // Each internal snapshot has at least 40 bytes in their table.
     file.need(big(&header[64..72]), big(&header[60..64]) * 40)?;
     let entries_per_table = cluster / entry_bytes;
     for (table, entry) in
-        (0..).zip(file.read(big(&header[40..48]), big(&header[36..40]) * 8)?.chunks_exact(8))
+        (0..).zip(file.read(big(&header[40..48]), big(&header[36..40]) * 8)?.as_chunks::<8>().0)
     {
         if big(entry) & OFFSET == 0 {
             continue;
@@ -142,10 +142,18 @@ fn vmdk(file: &Measured<'_>) -> Result<(), ImageError> {
     let directory = file.read(little(&header[56..64]).saturating_mul(SECTOR), directory_bytes)?;
     // The sector in the file and the number of the grain that is stored last. Sector 1 stands for zeroes.
     let mut last = (1, u64::MAX);
-    for (table, sector) in (0..).zip(directory.chunks_exact(4).map(little)).filter(|(_, sector)| *sector > 1)
+    for (table, sector) in (0..)
+        .zip(directory.as_chunks::<4>().0.iter().map(|entry| little(entry)))
+        .filter(|(_, sector)| *sector > 1)
     {
         let entries = file.read(sector * SECTOR, entry_count * 4)?;
-        last = entries.chunks_exact(4).map(little).zip(table * entry_count..).fold(last, Ord::max);
+        last = entries
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|entry| little(entry))
+            .zip(table * entry_count..)
+            .fold(last, Ord::max);
     }
     let (sector, number) = last;
     if sector == 1 {
@@ -180,7 +188,7 @@ fn vhdx(file: &Measured<'_>) -> Result<(), ImageError> {
     if !table.starts_with(b"regi") {
         return Ok(());
     }
-    let mut regions = table[16..].chunks_exact(32).take(little(&table[8..12]) as usize);
+    let mut regions = table[16..].as_chunks::<32>().0.iter().take(little(&table[8..12]) as usize);
     regions.try_for_each(|region| file.need(little(&region[16..24]), little(&region[24..28])))?;
     // Everything in a VHDX is aligned to 1 MiB.
     file.need(0, file.length.next_multiple_of(1 << 20))

@@ -30,7 +30,7 @@ impl Chunks {
         let (mut chunks, mut iovecs): (Vec<Box<Chunk>>, Vec<libc::iovec>) = Default::default();
         let mut pages = parts
             .iter()
-            .flat_map(|part| part.chunks_exact(PAGE_SIZE))
+            .flat_map(|part| part.as_chunks::<PAGE_SIZE>().0)
             .zip((offset..).step_by(PAGE_SIZE))
             .peekable();
         while pages.peek().is_some() {

@@ -4,8 +4,6 @@ use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use xsan_formats::disk::superblock::Extent;
 
-use smallvec::smallvec;
-
 use super::*;
 use crate::disk::buffers::Buffer;
 use crate::disk::cipher::{self, Cipher};
@@ -226,7 +224,7 @@ fn a_transfer_that_moves_nothing_or_half_a_page_fails(driver: Driver) {
     for result in [0, 512, -libc::ENOSPC] {
         ring.submit(
             0,
-            DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: smallvec![filled(pool, 1, 1)] },
+            DiskAction::Write { id: 1, device: CAPACITY, offset: 0, parts: [filled(pool, 1, 1)].into() },
         );
         let index = ring.slots[0].backlog.pop_front().unwrap();
         let completion = ring.on_result(index, result, 0).unwrap().completion;
@@ -270,12 +268,7 @@ fn a_task_of_the_runtime_is_woken_for_completions(driver: Driver) {
             let offset = (id % DEVICE_PAGES as u64) * PAGE_SIZE as u64;
             ring.submit(
                 0,
-                DiskAction::Write {
-                    id,
-                    device: CAPACITY,
-                    offset,
-                    parts: smallvec![filled(pool, 1, id as u8)],
-                },
+                DiskAction::Write { id, device: CAPACITY, offset, parts: [filled(pool, 1, id as u8)].into() },
             );
             ring.flush_submissions();
             while out.is_empty() {
@@ -327,7 +320,7 @@ fn a_retired_slot_is_free_when_its_operations_have_completed(driver: Driver) {
         id: 1,
         device: CAPACITY,
         offset: 0,
-        parts: smallvec![filled(pool, 1, value)],
+        parts: [filled(pool, 1, value)].into(),
     };
     let mut ring = ring_of(driver, &[region(1)], pool, 8);
     ring.submit(0, write(7));

@@ -223,7 +223,7 @@ fn walk<M: GuestMemoryBackend>(
 /// Parts of guest memory that form one run of bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Area {
-    parts: SmallVec<[(GuestAddress, u32); 2]>,
+    parts: SmallVec<(GuestAddress, u32), 2>,
     pub bytes: u64,
 }
 

@@ -227,7 +227,8 @@ impl ModelStore {
                 buffer[start..start + PAGE_SIZE].copy_from_slice(bytes);
             }
         }
-        let checksums: Checksums = buffer.chunks_exact(PAGE_SIZE).map(crc32c).collect();
+        let checksums: Checksums =
+            buffer.as_chunks::<PAGE_SIZE>().0.iter().map(|page| crc32c(page)).collect();
         let is_damaged = |index: &u16| self.damaged.contains(&(group, key, pages.first + index));
         let damaged: Vec<u16> = (0..pages.count).filter(is_damaged).collect();
         for index in &damaged {

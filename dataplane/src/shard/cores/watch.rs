@@ -75,8 +75,8 @@ impl Cores {
     /// Watches until the process ends.
     pub fn watch(&self) {
         let cores = Vec::from_iter(self.shards.iter().map(|thread| thread.core));
-        for round in 0.. {
-            let pins = (round % INTERVALS_PER_SURVEY == 0).then(host::pins);
+        for round in (0..INTERVALS_PER_SURVEY).cycle() {
+            let pins = (round == 0).then(host::pins);
             let started = lock(&self.watched.shards).clone();
             for (shard, id, pool) in started {
                 let thread = &self.shards[shard];

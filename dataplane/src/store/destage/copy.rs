@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use xsan_formats::limits::PAGES_PER_WRITE_MAX;
 use xsan_formats::mutation::Mutation;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT, PageRange};
@@ -21,11 +21,11 @@ pub(super) struct Run {
     /// Index of the block in the cycle.
     pub(super) block: usize,
     pub(super) offset: u64,
-    pub(super) pages: SmallVec<[JournalPage; 1]>,
+    pub(super) pages: SmallVec<JournalPage, 1>,
 }
 
 /// Most runs of random writes have one page.
-type Pieces<T> = SmallVec<[T; 2]>;
+type Pieces<T> = SmallVec<T, 2>;
 
 /// A run that is being copied. Each piece is contiguous in the journal, and `parts` has its data.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Store {
             {
                 last.pages.push(*page);
             } else {
-                runs.push(Run { block, offset, pages: smallvec![*page] });
+                runs.push(Run { block, offset, pages: [*page].into() });
             }
         }
     }

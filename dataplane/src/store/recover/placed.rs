@@ -16,7 +16,7 @@ impl Recovery<'_> {
     /// Reads whole capacity units; `None` if the device cannot read them or if a page is invalid.
     pub(super) fn read_units(&self, units: &[u32], checksums: &[u32]) -> Option<Buffer> {
         let mut buffer = replay_buffer(units.len() * UNIT_SIZE);
-        for (unit, part) in units.iter().zip(buffer.chunks_exact_mut(UNIT_SIZE)) {
+        for (unit, part) in units.iter().zip(buffer.as_chunks_mut::<UNIT_SIZE>().0) {
             read_again(self.devices.capacity, self.layout.unit_offset(*unit), part).ok()?;
         }
         let is_intact = mismatches(&buffer, checksums).is_empty() || Mutation::TornBatchReplayed.is_on();

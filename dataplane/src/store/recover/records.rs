@@ -55,7 +55,7 @@ impl Recovery<'_> {
                 _ = read_around(self.devices.capacity, offset, sheets);
             }
             let mut rewritten = Vec::new();
-            for (index, sheet) in sheets.chunks_exact_mut(SHEET_SIZE).enumerate() {
+            for (index, sheet) in sheets.as_chunks_mut::<SHEET_SIZE>().0.iter_mut().enumerate() {
                 let first = first + index as u32 * SLOTS_PER_SHEET;
                 let numbers = first..mark.min(first + SLOTS_PER_SHEET);
                 if self.load_sheet(source, numbers.clone(), sheet, &mut entries).is_none() {
@@ -103,7 +103,7 @@ impl Recovery<'_> {
             self.read_halves_separately(numbers.start, part);
         }
         let mut sheet = Sheet::blank(sheet, self.superblock.store, numbers.start);
-        for (number, slot) in numbers.zip(part.chunks_exact(SLOT_SIZE)) {
+        for (number, slot) in numbers.zip(part.as_chunks::<SLOT_SIZE>().0) {
             let Some(record) = self.newest_of(number, slot) else { continue };
             sheet.set(&record);
             if let (Some(id), Source::Slots { keeps_checksums: true }) = (self.load_record(&record), source) {
@@ -115,7 +115,7 @@ impl Recovery<'_> {
 
     /// Reads slots half by half after a larger read failed. An unreadable half counts as invalid.
     fn read_halves_separately(&self, first: u32, part: &mut [u8]) {
-        for (index, half) in part.chunks_exact_mut(RECORD_SIZE).enumerate() {
+        for (index, half) in part.as_chunks_mut::<RECORD_SIZE>().0.iter_mut().enumerate() {
             let offset = self.layout.record_offset(first, 0) + (index * RECORD_SIZE) as u64;
             if read_again(self.devices.capacity, offset, half).is_err() {
                 half.fill(0xff);
@@ -126,7 +126,7 @@ impl Recovery<'_> {
     /// Returns the newer one of the slot's valid records.
     fn newest_of(&mut self, number: u32, slot: &[u8]) -> Option<BlockRecord> {
         let mut newest: Option<BlockRecord> = None;
-        for (half, bytes) in slot.chunks_exact(RECORD_SIZE).enumerate() {
+        for (half, bytes) in slot.as_chunks::<RECORD_SIZE>().0.iter().enumerate() {
             let valid = BlockRecord::decode(bytes).ok().filter(|record| {
                 record.store == self.superblock.store
                     && record.slot == number

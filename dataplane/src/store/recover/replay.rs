@@ -407,7 +407,9 @@ impl Recovery<'_> {
             let bytes = (limit - position).min(lap_left).min(READ_BYTES as u64) as usize;
             // An unreadable page must not hide later batches. Zeroes are never a valid batch.
             let _ = read_around(device, self.layout.journal_offset(position), &mut buffer[..bytes]);
-            for (page, at) in buffer[..bytes].chunks_exact(PAGE_SIZE).zip((position..).step_by(PAGE_SIZE)) {
+            for (page, at) in
+                buffer[..bytes].as_chunks::<PAGE_SIZE>().0.iter().zip((position..).step_by(PAGE_SIZE))
+            {
                 let candidate = BatchHeader::peek(page).is_ok_and(|header| header.position == at);
                 if candidate && let Some(batch) = self.read_head(at, &mut head) {
                     ahead.flushed = ahead.flushed.max(batch.header.flushed);

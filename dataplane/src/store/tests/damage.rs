@@ -688,14 +688,14 @@ fn any_flipped_bit_of_the_store_is_detected_or_harmless() {
         other.store.apply(GROUP, Seq(u64::MAX));
         for index in 0..6 {
             let Ok(read) = other.read(GROUP, key(index), PAGES) else { continue };
-            for (page, bytes) in PAGES.pages().zip(read.buffer.chunks_exact(PAGE_SIZE)) {
+            for (page, bytes) in PAGES.pages().zip(read.buffer.as_chunks::<PAGE_SIZE>().0) {
                 let newer = index < 3 && page == 4;
                 let content = if newer {
                     5000 + u64::from(index)
                 } else {
                     98 + u64::from(page) + 100 * u64::from(index)
                 };
-                assert!(bytes == page_bytes(content), "{index}/{page} is silently wrong");
+                assert!(*bytes == page_bytes(content), "{index}/{page} is silently wrong");
             }
         }
     }

@@ -274,7 +274,7 @@ fn read_state(rig: &mut Rig, group: GroupId) -> State {
         let read = rig
             .read(group, key(index), pages)
             .unwrap_or_else(|error| panic!("the pages are intact, but reading failed: {}", brief(&error)));
-        for (page, bytes) in pages.pages().zip(read.buffer.chunks_exact(4096)) {
+        for (page, bytes) in pages.pages().zip(read.buffer.as_chunks::<4096>().0) {
             // The first word of a page encodes its content number. The other words must match it.
             let first = u64::from_le_bytes(bytes[..8].try_into().expect("8 bytes"));
             let content = first.wrapping_mul(0xf1de_83e1_9937_733d);

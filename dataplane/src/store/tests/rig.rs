@@ -65,7 +65,7 @@ pub fn has_content(page: &[u8], content: u64) -> bool {
 /// Pages with the content numbers `first`, `first + 1` and so on.
 pub fn data(first: u64, count: u16) -> PageData {
     let mut buffer = pool().alloc(usize::from(count) * PAGE_SIZE).expect("the test pool has free buffers");
-    for (content, page) in (first..).zip(buffer.chunks_exact_mut(PAGE_SIZE)) {
+    for (content, page) in (first..).zip(buffer.as_chunks_mut::<PAGE_SIZE>().0) {
         page.copy_from_slice(&page_bytes(content));
     }
     let checksums = page_checksums(&buffer);
@@ -481,8 +481,8 @@ impl Rig {
         content: impl Fn(u16) -> u64,
     ) {
         let read = self.read(group, block, pages).expect("the pages are undamaged");
-        for (page, bytes) in pages.pages().zip(read.buffer.chunks_exact(PAGE_SIZE)) {
-            assert!(bytes == page_bytes(content(page)), "{block} page {page} is not {}", content(page));
+        for (page, bytes) in pages.pages().zip(read.buffer.as_chunks::<PAGE_SIZE>().0) {
+            assert!(*bytes == page_bytes(content(page)), "{block} page {page} is not {}", content(page));
         }
         assert!(read.checksums == page_checksums(&read.buffer));
     }

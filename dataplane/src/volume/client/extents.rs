@@ -77,7 +77,7 @@ impl VolumeClient {
             parts.iter().flat_map(|part| [part.holders(part.key.token()), part.holders(since.as_token())]);
         let replies = self.carry_out_all(context, operations, PARTS_MAX).await?;
         let mut changed = Vec::with_capacity(parts.len());
-        for (part, pair) in parts.iter().zip(replies.chunks_exact(2)) {
+        for (part, pair) in parts.iter().zip(replies.as_chunks::<2>().0) {
             let [Reply::Holders(now), Reply::Holders(before)] = pair else { return Err(Code::FrameInvalid) };
             let (first, count) = (part.pages.first_unit(), part.pages.units().count());
             if now.len() != count || before.len() != count {

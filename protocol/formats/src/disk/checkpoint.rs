@@ -158,7 +158,7 @@ impl Checkpoint {
         };
         out.fill(0);
         out[..HEADER_SIZE].copy_from_slice(header.as_bytes());
-        for (row, to) in self.groups.iter().zip(out[HEADER_SIZE..].chunks_exact_mut(GROUP_SIZE)) {
+        for (row, to) in self.groups.iter().zip(out[HEADER_SIZE..].as_chunks_mut::<GROUP_SIZE>().0) {
             let raw = RawGroup {
                 group: row.group.0.into(),
                 applied: row.applied.into(),

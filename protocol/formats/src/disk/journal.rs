@@ -273,7 +273,7 @@ impl<'a> HeadWriter<'a> {
 
     fn write_words(&mut self, first: usize, words: &[u32]) {
         let table = HEADER_SIZE + self.header.descriptor_count as usize * DESCRIPTOR_SIZE;
-        for (word, to) in words.iter().zip(self.out[table + first * 4..].chunks_exact_mut(4)) {
+        for (word, to) in words.iter().zip(self.out[table + first * 4..].as_chunks_mut::<4>().0) {
             to.copy_from_slice(&word.to_le_bytes());
         }
         self.words += words.len();

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use fuser::{Errno, FileAttr, FileType, INodeNo, LockOwner, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, INodeNo, LockOwner, LockType, TimeOrNow};
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::{Inode, Lock, Refusal, Time};
 use xsan_protocol::error::Code;
@@ -77,6 +77,18 @@ pub const fn kind(mode: u32) -> FileType {
     }
 }
 
+pub const fn kind_bits(kind: FileType) -> u32 {
+    match kind {
+        FileType::Directory => libc::S_IFDIR,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+        FileType::Socket => libc::S_IFSOCK,
+        FileType::RegularFile => libc::S_IFREG,
+    }
+}
+
 fn system_time(time: Option<Time>) -> SystemTime {
     let Time { seconds, nanos } = time.unwrap_or_default();
     let whole = Duration::from_secs(seconds.unsigned_abs());
@@ -119,19 +131,19 @@ pub fn attributes(inode: &Inode) -> FileAttr {
     }
 }
 
-pub fn lock(owner: LockOwner, (first, last): (u64, u64), kind: i32, pid: u32) -> Lock {
+pub fn lock(owner: LockOwner, (first, last): (u64, u64), kind: LockType, pid: u32) -> Lock {
     let kind = match kind {
-        libc::F_RDLCK => Kind::Shared,
-        libc::F_WRLCK => Kind::Exclusive,
-        _ => Kind::None,
+        LockType::Read => Kind::Shared,
+        LockType::Write => Kind::Exclusive,
+        LockType::Unlock => Kind::None,
     };
     Lock { kind: kind.into(), first, last, owner: owner.0, pid, session: 0 }
 }
 
-pub const fn lock_kind(kind: Kind) -> i32 {
+pub const fn lock_kind(kind: Kind) -> LockType {
     match kind {
-        Kind::None => libc::F_UNLCK,
-        Kind::Shared => libc::F_RDLCK,
-        Kind::Exclusive => libc::F_WRLCK,
+        Kind::None => LockType::Unlock,
+        Kind::Shared => LockType::Read,
+        Kind::Exclusive => LockType::Write,
     }
 }

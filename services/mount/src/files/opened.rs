@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fuser::{FileHandle, FopenFlags, WriteFlags};
+use fuser::{FileHandle, FopenFlags, Whence, WriteFlags};
 use xsan_meta_core::limits::FILE_BYTES_MAX;
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::{GetInode, Lock, SetAttribute, SetInode};
@@ -250,12 +250,7 @@ impl Mounted {
         Ok(())
     }
 
-    pub async fn seek(&self, handle: FileHandle, offset: i64, whence: i32) -> Result<i64> {
-        let offset = u64::try_from(offset).map_err(|_| Error(libc::ENXIO))?;
-        if ![libc::SEEK_DATA, libc::SEEK_HOLE].contains(&whence) {
-            return Err(Error(libc::EINVAL));
-        }
-        let found = self.opened.file(handle)?.seek(offset, whence == libc::SEEK_DATA).await?;
-        Ok(found.ok_or(Error(libc::ENXIO))?.cast_signed())
+    pub async fn seek(&self, handle: FileHandle, offset: u64, whence: Whence) -> Result<u64> {
+        self.opened.file(handle)?.seek(offset, whence == Whence::Data).await?.ok_or(Error(libc::ENXIO))
     }
 }

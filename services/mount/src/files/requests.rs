@@ -11,14 +11,15 @@ use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Waker};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, TimeOrNow, Whence, WriteFlags,
+    XattrFlags,
 };
 use futures::FutureExt;
 use xsan_meta_core::limits::{NAME_BYTES_MAX, PAGE};
@@ -124,13 +125,14 @@ impl Requests {
 
     fn new_name(
         &self,
-        Owner { uid, gid }: Owner,
+        Owner { uid, gid, .. }: Owner,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        (kind, mode): (FileType, Mode),
+        umask: Mode,
     ) -> MakeName {
         let (directory, name) = self.entry(parent, name);
+        let (mode, umask) = (convert::kind_bits(kind) | u32::from(mode.bits()), umask.bits().into());
         MakeName { directory, name, mode, umask, uid, gid, ..MakeName::default() }
     }
 
@@ -169,6 +171,11 @@ impl Filesystem for Requests {
         let needed =
             Flags::FUSE_POSIX_LOCKS | Flags::FUSE_FLOCK_LOCKS | Flags::FUSE_POSIX_ACL | Flags::FUSE_DONT_MASK;
         config.add_capabilities(needed).map_err(|_| io::ErrorKind::Unsupported.into())
+    }
+
+    /// The kernel does not ask again after this answer. `signals` finds the programs that should end.
+    fn interrupt(&self, _: &Request, _: fuser::RequestId) -> std::result::Result<(), Errno> {
+        Err(Errno::ENOSYS)
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -217,7 +224,6 @@ impl Filesystem for Requests {
         _: &Request,
         _: INodeNo,
         _: Option<FileHandle>,
-        _: u32,
         _: fuser::StatxMask,
         reply: fuser::ReplyStatx,
     ) {
@@ -228,25 +234,15 @@ impl Filesystem for Requests {
         &self,
         request: &Request,
         ino: INodeNo,
-        permissions: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, uid, gid, size, atime: accessed, mtime: modified, .. }: SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
         // A change of the size sets the time itself.
         let modified = modified.filter(|time| size.is_none() || !matches!(time, TimeOrNow::Now));
         let (accessed, modified) = (accessed.map(convert::time), modified.map(convert::time));
-        let inode = self.inode(ino);
+        let (inode, permissions) = (self.inode(ino), mode.map(|mode| mode.bits().into()));
         let set = SetInode { inode, permissions, uid, gid, accessed, modified };
         let set = Some(set).filter(|set| size.is_none() || *set != SetInode { inode, ..SetInode::default() });
         let size = size.map(|size| (size, handle));
@@ -269,13 +265,19 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         device: u32,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(request, reply, MakeName { device, ..self.new_name(owner, parent, name, mode, umask) });
+        self.make(
+            request,
+            reply,
+            MakeName { device, ..self.new_name(owner, parent, name, (kind, mode), umask) },
+        );
     }
 
     fn mkdir(
@@ -283,16 +285,13 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(
-            request,
-            reply,
-            self.new_name(owner, parent, name, libc::S_IFDIR | mode & !libc::S_IFMT, umask),
-        );
+        self.make(request, reply, self.new_name(owner, parent, name, (FileType::Directory, mode), umask));
     }
 
     fn symlink(
@@ -302,13 +301,17 @@ impl Filesystem for Requests {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let target = bytes(target.as_os_str());
         self.make(
             request,
             reply,
-            MakeName { target, ..self.new_name(owner, parent, name, libc::S_IFLNK, 0) },
+            MakeName {
+                target,
+                ..self.new_name(owner, parent, name, (FileType::Symlink, Mode::empty()), Mode::empty())
+            },
         );
     }
 
@@ -389,14 +392,15 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let make = self.new_name(owner, parent, name, mode, umask);
+        let make = self.new_name(owner, parent, name, (FileType::RegularFile, mode), umask);
         answer!(self, request, reply, |mounted| mounted.create(&make, flags).await?, |(
             file,
             inode,
@@ -419,14 +423,15 @@ impl Filesystem for Requests {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let make = self.new_name(owner, parent, OsStr::new(""), mode, umask);
+        let make = self.new_name(owner, parent, OsStr::new(""), (FileType::RegularFile, mode), umask);
         answer!(self, request, reply, |mounted| mounted.create_unnamed(make).await?, |(file, inode)| {
             // The kernel takes one link away itself.
             let (view, inode) = (&mounted.view, Inode { links: 1, ..inode });
@@ -551,11 +556,12 @@ impl Filesystem for Requests {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
-        let mode = match flags {
+        let mode = match flags.bits() {
             0 => set_attribute::Mode::Any,
             libc::XATTR_CREATE => set_attribute::Mode::Create,
             libc::XATTR_REPLACE => set_attribute::Mode::Replace,
@@ -607,11 +613,10 @@ impl Filesystem for Requests {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = convert::lock(owner, (first, last), kind, pid);
+        let lock = convert::lock(owner, (first, last), kind, 0);
         answer!(
             self,
             request,
@@ -631,7 +636,7 @@ impl Filesystem for Requests {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -651,14 +656,14 @@ impl Filesystem for Requests {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         answer!(
             self,
             request,
             reply,
-            |mounted| mounted.allocate(handle, offset, length, mode).await?,
+            |mounted| mounted.allocate(handle, offset, length, mode.bits()).await?,
             |()| reply.ok()
         );
     }
@@ -668,8 +673,8 @@ impl Filesystem for Requests {
         request: &Request,
         _: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         answer!(self, request, reply, |mounted| mounted.seek(handle, offset, whence).await?, |found| reply

@@ -3,17 +3,16 @@
 //! Each request becomes a task, so that a slow volume delays no other.
 //!
 //! - The kernel caches no content: other hosts may write to the same volume.
-//! - Locks of byte ranges hold between the programs of all hosts (`locks`).
+//! - Locks hold between the programs of all hosts (`locks`).
 //! - Directories, links and special files are refused, because a volume can be none of them. Only `tpm` shows one as a directory.
 
 use std::ffi::OsStr;
-use std::time::SystemTime;
 
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags,
-    LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate,
+    Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags,
+    LockOwner, LockType, Mode, OpenFlags, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate,
     ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyOpen, ReplyPoll, ReplyStatfs,
-    ReplyXattr, Request, TimeOrNow,
+    ReplyXattr, Request, SecurityContext, SetAttr,
 };
 use futures::FutureExt;
 use tokio::runtime;
@@ -59,6 +58,11 @@ impl LibvirtPools {
 }
 
 impl Filesystem for LibvirtPools {
+    /// The kernel does not ask again after this answer. `signals` finds the programs that should end.
+    fn interrupt(&self, _: &Request, _: fuser::RequestId) -> std::result::Result<(), Errno> {
+        Err(Errno::ENOSYS)
+    }
+
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (names, tpms, name) = (self.names.clone(), self.handles.tpms(), text(name));
         self.spawn(request, async move {
@@ -90,7 +94,6 @@ impl Filesystem for LibvirtPools {
         _: &Request,
         _: INodeNo,
         _: Option<FileHandle>,
-        _: u32,
         _: fuser::StatxMask,
         reply: fuser::ReplyStatx,
     ) {
@@ -101,18 +104,8 @@ impl Filesystem for LibvirtPools {
         &self,
         request: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, uid, gid, size, .. }: SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
@@ -130,7 +123,7 @@ impl Filesystem for LibvirtPools {
                     file?.truncate(size).await?;
                 }
                 if mode.is_some() || uid.is_some() || gid.is_some() {
-                    names.change_owner(ino.0, mode, uid, gid).await?;
+                    names.change_owner(ino.0, mode.map(|mode| mode.bits().into()), uid, gid).await?;
                 }
                 names.present(ino.0).await
             };
@@ -146,11 +139,12 @@ impl Filesystem for LibvirtPools {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        flags: i32,
+        mode: Mode,
+        _: Mode,
+        OpenFlags(flags): OpenFlags,
         _: bool,
-        fuser::Owner { uid, gid }: fuser::Owner,
+        fuser::Owner { uid, gid, .. }: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let (names, handles, name) = (self.names.clone(), self.handles.clone(), text(name));
@@ -167,7 +161,7 @@ impl Filesystem for LibvirtPools {
                     return names.present(file.ino()).await;
                 }
                 let ino = names.create(parent.0, &name?).await?;
-                names.set_first_owner(ino, mode, uid, gid).await?;
+                names.set_first_owner(ino, mode.bits().into(), uid, gid).await?;
                 let attributes = names.present(ino).await?;
                 handles.add(handle, ino, flags).await.map(|()| attributes)
             };
@@ -282,18 +276,17 @@ impl Filesystem for LibvirtPools {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
-        _: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         let file = self.handles.get(handle);
-        let action = if kind == libc::F_RDLCK { LockAction::TestShared } else { LockAction::TestExclusive };
+        let action = if kind == LockType::Read { LockAction::TestShared } else { LockAction::TestExclusive };
         self.spawn(request, async move {
             let test = async { file?.lock(LockRequest { owner: owner.0, start, end, action }, None).await };
             match test.await {
-                Ok(None) => reply.locked(start, end, libc::F_UNLCK, 0),
+                Ok(None) => reply.locked(start, end, LockType::Unlock, 0),
                 Ok(Some(lock)) => {
-                    let kind = if lock.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+                    let kind = if lock.is_exclusive { LockType::Write } else { LockType::Read };
                     reply.locked(lock.start, lock.end, kind, 0);
                 }
                 Err(number) => reply.error(error(number)),
@@ -309,18 +302,18 @@ impl Filesystem for LibvirtPools {
         owner: LockOwner,
         start: u64,
         end: u64,
-        kind: i32,
+        kind: LockType,
         _: u32,
         waits: bool,
         reply: ReplyEmpty,
     ) {
         let (file, waiting) = (self.handles.get(handle), waits.then(|| Signals::new(request.pid())));
         let action = match kind {
-            libc::F_RDLCK => LockAction::Shared,
+            LockType::Read => LockAction::Shared,
             // Both hosts of a migration run a swtpm. The guest's hold decides which one writes.
-            libc::F_WRLCK if tpm::is_inside(ino.0) => LockAction::Shared,
-            libc::F_WRLCK => LockAction::Exclusive,
-            _ => LockAction::Unlock,
+            LockType::Write if tpm::is_inside(ino.0) => LockAction::Shared,
+            LockType::Write => LockAction::Exclusive,
+            LockType::Unlock => LockAction::Unlock,
         };
         self.spawn(request, async move {
             let lock =
@@ -340,12 +333,12 @@ impl Filesystem for LibvirtPools {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let file = self.handles.get(handle);
-        let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
-        let kind = mode & !libc::FALLOC_FL_KEEP_SIZE;
+        let keeps_size = mode.bits() & libc::FALLOC_FL_KEEP_SIZE != 0;
+        let kind = mode.bits() & !libc::FALLOC_FL_KEEP_SIZE;
         self.spawn(request, async move {
             let change = async {
                 let file = file?;
@@ -442,9 +435,8 @@ impl Filesystem for LibvirtPools {
         _: &Request,
         _: INodeNo,
         _: FileHandle,
-        _: PollNotifier,
         _: PollEvents,
-        _: PollFlags,
+        _: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);

@@ -5,7 +5,6 @@
 //!
 //! Invariant: no request blocks its thread, so a stuck volume delays no other.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
@@ -48,7 +47,7 @@ impl Loops {
         if channel::is_unmounted(&error) { Ok(()) } else { Err(error) }
     }
 
-    async fn run_one(self: Arc<Self>, is_first: bool) -> io::Result<Infallible> {
+    async fn run_one(self: Arc<Self>, is_first: bool) -> io::Result<!> {
         let (mut message, mut running) = (Vec::with_capacity(MESSAGE_BYTES_MAX), FuturesUnordered::new());
         let mut awake_until = None;
         loop {
@@ -87,7 +86,7 @@ impl Loops {
             }
             let answers = async {
                 while running.next().await.is_some() {}
-                std::future::pending::<Infallible>().await
+                std::future::pending::<!>().await
             };
             tokio::select! {
                 biased;

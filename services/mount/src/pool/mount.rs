@@ -34,6 +34,8 @@ impl Filesystem for Properties {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS);
         locks.map_err(|_| io::Error::from(io::ErrorKind::Unsupported))?;
+        // It changes the layout of a request, and the sessions of the workers do not learn of it.
+        config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
         widen(config);
         Ok(())
     }
@@ -92,7 +94,7 @@ pub fn requeue(mut channel: File) -> io::Result<()> {
 
 /// Returns a number that no other request of this mount has. It stays the same after [`requeue`].
 pub fn number_of(request: &Request) -> u64 {
-    request.unique().0 & !FUSE_UNIQUE_RESEND
+    request.request_id().0 & !FUSE_UNIQUE_RESEND
 }
 
 /// Serves the requests of this process's standard input until the directory is unmounted.

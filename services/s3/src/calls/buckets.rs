@@ -35,7 +35,7 @@ pub async fn list_buckets(
         catalog.buckets.iter().filter(|bucket| is_shown(&bucket.name)).map(|bucket| dto::Bucket {
             name: Some(bucket.name.clone()),
             creation_date: Some(wire::time(bucket.created_unix_ms)),
-            bucket_region: None,
+            ..dto::Bucket::default()
         });
     let buckets: Vec<_> = shown.by_ref().take(limit).collect();
     Ok(dto::ListBucketsOutput {
@@ -97,7 +97,7 @@ pub async fn create_bucket(
             gate.bucket.call(change).await.or_s3()?;
         }
     }
-    Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
+    Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")), bucket_arn: None })
 }
 
 /// The ACL that the headers of a `CreateBucket` ask for, and all their changes with the actions that they need.

@@ -59,7 +59,7 @@ pub async fn put_bucket_notification_configuration(
             "a bucket has at most {NOTICE_RULES_MAX} rules, for {BUCKET_WEBHOOKS_MAX} webhooks"
         ));
     }
-    let change = settings::change(Some(&document).filter(|_| !rules.is_empty()));
+    let change = settings::change((!rules.is_empty()).then_some(&document));
     context
         .bucket()
         .call(Configure { notices: Some(NoticeRules { bucket: input.bucket, rules }), ..change })

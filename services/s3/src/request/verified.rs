@@ -125,7 +125,7 @@ pub async fn call_verified(
             .filter(|pair| !pair.is_empty() && !is_signature(pair)),
     );
     let uri = [verified.uri.path(), &query.join("&")].join(if query.is_empty() { "" } else { "?" });
-    head.uri = uri.parse().map_err(|error| HttpError::new(Box::new(error)))?;
+    head.uri = uri.parse().map_err(|error| HttpError::from_std_error(Box::new(error)))?;
     head.extensions.insert(verified);
     service.call(Request::from_parts(head, body)).await
 }

@@ -199,7 +199,9 @@ fn fix(bytes: &mut Vec<u8>, random: &mut Random) {
         };
         let Ok(shape) = Shape::of(&header) else { return };
         let (covered, data) = payload.split_at_mut(shape.head());
-        for (entry, page) in covered[shape.meta..].chunks_exact_mut(4).zip(data.chunks_exact(PAGE_SIZE)) {
+        for (entry, page) in
+            covered[shape.meta..].as_chunks_mut::<4>().0.iter_mut().zip(data.as_chunks::<PAGE_SIZE>().0)
+        {
             entry.copy_from_slice(&crc32c(page).to_le_bytes());
         }
         let checksum = crc32c(if covered.is_empty() { data } else { covered });

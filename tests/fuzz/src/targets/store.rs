@@ -193,7 +193,7 @@ impl TestStore {
             Err(ReadError::Failed) => anyhow::bail!("the store has failed although its device works"),
         };
         let mut good = Vec::new();
-        for (index, bytes) in buffer.chunks_exact(PAGE_SIZE).enumerate() {
+        for (index, bytes) in buffer.as_chunks::<PAGE_SIZE>().0.iter().enumerate() {
             if damaged.contains(&(index as u16)) {
                 continue;
             }
@@ -219,7 +219,7 @@ fn extent(action: &DiskAction) -> Option<(u64, u64)> {
 /// The bytes of a page with content number `content`.
 fn page_bytes(content: u64) -> [u8; PAGE_SIZE] {
     let mut page = [0; PAGE_SIZE];
-    for (index, word) in page.chunks_exact_mut(8).enumerate() {
+    for (index, word) in page.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         word.copy_from_slice(&(content.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ index as u64).to_le_bytes());
     }
     page
@@ -228,7 +228,7 @@ fn page_bytes(content: u64) -> [u8; PAGE_SIZE] {
 /// Data of `count` pages with the content numbers from `first` on.
 fn data(first: u64, count: u16) -> PageData {
     let mut buffer = pool().alloc(usize::from(count) * PAGE_SIZE).expect("the pool is large");
-    for (content, page) in (first..).zip(buffer.chunks_exact_mut(PAGE_SIZE)) {
+    for (content, page) in (first..).zip(buffer.as_chunks_mut::<PAGE_SIZE>().0) {
         page.copy_from_slice(&page_bytes(content));
     }
     let checksums = page_checksums(&buffer);
@@ -499,7 +499,7 @@ fn fix(bytes: &mut Vec<u8>, random: &mut Random) {
     bytes.resize(bytes.len().next_multiple_of(EDIT_BYTES).max(EDIT_BYTES), 0);
     // Several edits hit the same page, because a wrong record is accepted only if its fields agree.
     let (mut region, mut page) = (random.next() as u8, random.next() as u8);
-    for edit in bytes.chunks_exact_mut(EDIT_BYTES) {
+    for edit in bytes.as_chunks_mut::<EDIT_BYTES>().0 {
         if random.one_in(3) {
             continue;
         }
@@ -532,7 +532,8 @@ fn with_image<T>(number: u8, work: impl FnOnce(&Image) -> T) -> T {
 }
 
 fn check(input: &[u8], may_seal: bool) -> anyhow::Result<Verdict> {
-    let edits: Vec<Edit<'_>> = input.chunks_exact(EDIT_BYTES).filter_map(Edit::of).collect();
+    let edits: Vec<Edit<'_>> =
+        input.as_chunks::<EDIT_BYTES>().0.iter().filter_map(|bytes| Edit::of(bytes)).collect();
     with_image(edits.first().map_or(2, |edit| edit.image), |image| {
         let device = image.device.fork();
         for edit in &edits {

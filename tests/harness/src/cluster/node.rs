@@ -529,9 +529,11 @@ pub fn binary_directory() -> PathBuf {
     }
     let mut directory = std::env::current_exe().expect("a running program has a path");
     directory.pop();
-    // Cargo puts test programs one directory below the other binaries.
-    if directory.ends_with("deps") {
-        directory.pop();
+    // Cargo keeps a test in `build/PACKAGE/HASH/out`.
+    if directory.ends_with("out")
+        && let Some(profile) = directory.ancestors().nth(4)
+    {
+        directory = profile.to_owned();
     }
     directory
 }

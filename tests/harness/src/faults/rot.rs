@@ -25,7 +25,7 @@ pub fn find_pages(file: &File, wanted: impl Fn(&[u8]) -> bool) -> io::Result<Vec
         offset = start / PAGE_SIZE as u64 * PAGE_SIZE as u64;
         let count = chunk.len().min((length - offset) as usize);
         file.read_exact_at(&mut chunk[..count], offset)?;
-        for (index, candidate) in chunk[..count].chunks_exact(PAGE_SIZE).enumerate() {
+        for (index, candidate) in chunk[..count].as_chunks::<PAGE_SIZE>().0.iter().enumerate() {
             if wanted(candidate) {
                 found.push(offset + (index * PAGE_SIZE) as u64);
             }

@@ -154,7 +154,7 @@ impl Foreground {
         let mut chunk = vec![0; CHUNK_PAGES as usize * PAGE_SIZE];
         for first in (0..load.pages).step_by(CHUNK_PAGES as usize) {
             client.read(first * PAGE_SIZE as u64, &mut chunk)?;
-            for (page, bytes) in (first..).zip(chunk.chunks_exact(PAGE_SIZE)) {
+            for (page, bytes) in (first..).zip(chunk.as_chunks::<PAGE_SIZE>().0) {
                 let (owner, place) = load.owner_of(page);
                 check(bytes, page, load.seed, generations[owner][place])?;
             }
@@ -193,7 +193,7 @@ fn fill(load: &Load) -> Result<()> {
                     let mut bytes = vec![0; CHUNK_PAGES as usize * PAGE_SIZE];
                     for chunk in (u64::from(index)..chunks).step_by(load.clients as usize) {
                         let first = chunk * CHUNK_PAGES;
-                        for (page, bytes) in (first..).zip(bytes.chunks_exact_mut(PAGE_SIZE)) {
+                        for (page, bytes) in (first..).zip(bytes.as_chunks_mut::<PAGE_SIZE>().0) {
                             Stamp { page, generation: 1, seed: load.seed }.fill(bytes);
                         }
                         client.write(first * PAGE_SIZE as u64, &bytes)?;

@@ -20,7 +20,7 @@ impl Stamp {
     pub fn fill(self, bytes: &mut [u8]) {
         assert_eq!(bytes.len(), PAGE_SIZE);
         let words = [MAGIC, self.page, self.generation, self.seed];
-        for (chunk, word) in bytes.chunks_exact_mut(8).zip(words) {
+        for (chunk, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
             chunk.copy_from_slice(&word.to_le_bytes());
         }
         self.stream().fill(&mut bytes[32..]);

@@ -374,7 +374,7 @@ class ThreeNodes(OwnBuckets):
         repeated = {**copy, "Authorization": "\xff", "authorization": copy["Authorization"]}
         self.assertEqual(follow("PUT", self.path, headers=repeated).outcome, (400, "InvalidArgument"))
         copy["Authorization"] = copy["Authorization"].replace("SignedHeaders=", "SignedHeaders=SignedHeaders=x-amz-copy-source;")
-        self.assertEqual(follow("PUT", self.path, headers=copy).outcome, (400, "AuthorizationHeaderMalformed"))
+        self.assertEqual(follow("PUT", self.path, headers=copy).outcome, (403, "SignatureDoesNotMatch"))
         condition = {**signed("PUT", self.path, {"x-amz-copy-source": f"{self.bucket}/b"}), "If-Match": "\xff"}
         self.assertEqual(follow("PUT", self.path, headers=condition).outcome, (400, "InvalidArgument"))
         self.assertEqual(self.read(), b"old")

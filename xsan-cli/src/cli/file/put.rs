@@ -202,7 +202,7 @@ impl Put<'_> {
         let first = if archive { narrowed & 0o777 } else { narrowed };
         let new = NewFile { umask: 0, accessed, modified, ..self.caller.new_file(first) };
         let change = FileChange {
-            permissions: Some(narrowed).filter(|_| !metadata.is_symlink()),
+            permissions: (!metadata.is_symlink()).then_some(narrowed),
             uid: archive.then_some(uid),
             gid: archive.then_some(gid),
             accessed,

@@ -62,7 +62,7 @@ impl Listing {
                 name,
                 size_bytes: object.size,
                 etag,
-                modified: object.last_modified.unwrap_or_default(),
+                modified: object.last_modified.map(|time| time.to_string()).unwrap_or_default(),
             })
         });
         Ok(Some(objects.collect()))

@@ -35,7 +35,7 @@ fn clone_at<'a>(mirror: &Mirror, transfer: &'a MirrorTransfer, index: usize) -> 
     let (content, base) = (transfer.content(), mirror.point(transfer.base));
     let item = &content.items[content.parts().nth(index)?.0];
     let has_base = base.is_some_and(|base| base.copy_of(item.member).is_some());
-    Some(item).filter(|_| item.origin != 0 && !has_base && !transfer.is_verification)
+    (item.origin != 0 && !has_base && !transfer.is_verification).then_some(item)
 }
 
 /// The number of the transfer's volumes up to the next fork.

@@ -41,7 +41,7 @@ impl ClusterState {
             let store = self.store_of(volume.id).filter(|store| store.data_volume == volume.id.0);
             store.filter(|store| !store.is_snapshot()).map(|store| store.name.as_str())
         } else {
-            Some(volume.name.as_str()).filter(|_| volume.libvirt_pool.is_empty())
+            volume.libvirt_pool.is_empty().then_some(volume.name.as_str())
         }
     }
 

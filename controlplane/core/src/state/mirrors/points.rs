@@ -53,7 +53,7 @@ fn is_protected(mirror: &Mirror, index: usize, unix_ms: u64) -> bool {
     let point = &mirror.points[index];
     let next = mirror.points[index + 1..].iter().find(|later| later.is_pinned);
     // A primary gets no further pinned points.
-    let end = next.or(Some(point).filter(|_| mirror.role() != MirrorRole::Standby));
+    let end = next.or((mirror.role() != MirrorRole::Standby).then_some(point));
     point.is_pinned && keep_for_ms > 0 && end.is_none_or(|end| unix_ms < end.arrived_unix_ms + keep_for_ms)
 }
 

@@ -151,7 +151,7 @@ impl ClusterState {
             let (id, new) =
                 (content.items[item].member, Backing { path: bounded(path), file: bounded(file) });
             let members = edit.mirror.members.iter_mut().filter(|member| member.id == id);
-            members.for_each(|member| member.backing = Some(new.clone()).filter(|_| !path.is_empty()));
+            members.for_each(|member| member.backing = (!path.is_empty()).then(|| new.clone()));
         }
         if is_complete {
             self.fence_worker(edit);

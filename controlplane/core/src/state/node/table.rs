@@ -231,7 +231,7 @@ impl Nodes {
     ) {
         for (id, record) in &mut self.records {
             // A node that an earlier recovery has fenced has none of the entries since.
-            record.fenced_at = Some(record.fenced_at.unwrap_or(log_end)).filter(|_| *id != survivor);
+            record.fenced_at = (*id != survivor).then_some(record.fenced_at.unwrap_or(log_end));
             touched.nodes.insert(*id);
         }
         self.former_clusters.extend(clusters);

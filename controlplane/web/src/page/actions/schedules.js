@@ -46,7 +46,7 @@ async function fields(old) {
     label,
     hint: name === 'keep' && !(old?.keep_daily || old?.keep_weekly || old?.keep_monthly) ? 'all' : undefined,
     parse: positive,
-    present: `${old?.[/** @type {keyof COUNTS} */ (name)] || ''}`,
+    present: `${old?.[/** @type {keyof typeof COUNTS} */ (name)] || ''}`,
     cleared: 0,
     isRare: name !== 'keep',
   }));

@@ -294,7 +294,7 @@ pub fn pages_of(letters: &str, pages: PageRange) -> PageData {
         _ => {
             let mut buffer = pool().alloc(pages.bytes()).unwrap();
             let letters = letters.bytes().chain(std::iter::repeat(b'.'));
-            for (page, letter) in buffer.chunks_exact_mut(PAGE_SIZE).zip(letters) {
+            for (page, letter) in buffer.as_chunks_mut::<PAGE_SIZE>().0.iter_mut().zip(letters) {
                 page.fill(if letter == b'.' { 0 } else { letter });
             }
             buffer.freeze()

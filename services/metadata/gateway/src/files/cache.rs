@@ -227,7 +227,7 @@ impl Exchange<'_> {
         let acl_of = self.acl_of.and_then(|inode| state.inodes.get_mut(&inode));
         if let (Some(known), Answer::Data(data)) = (acl_of.filter(|known| known.position <= position), answer)
         {
-            known.acl = Some(data.bytes.clone()).filter(|_| self.number > state.void_through);
+            known.acl = (self.number > state.void_through).then(|| data.bytes.clone());
         }
         let flight = state.flights.get(&self.number).filter(|_| caching.is_leased);
         let Some(Flight { directory: Some(directory), doubtful, .. }) = flight else { return };
