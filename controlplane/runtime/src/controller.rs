@@ -112,6 +112,11 @@ impl Leader {
         self.grant_for(&mut inner, now, &beat)
     }
 
+    /// The node that leads, as far as this one knows.
+    pub fn present(&self) -> Option<NodeId> {
+        self.handle.leader().map(|(node, _)| node)
+    }
+
     /// Whether the beats of a node arrive here. Nodes send them to all voters.
     pub fn hears(&self, now: BootTime, node: NodeId) -> bool {
         self.lock().latest_beats.get(&node).is_some_and(|(_, _, at)| *at + LEASE > now)

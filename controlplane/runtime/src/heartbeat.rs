@@ -145,13 +145,14 @@ impl Heartbeats {
         }
     }
 
-    /// Sends one beat with the state of the data process to all voters.
+    /// Sends one beat with the state of the data process to all voters, and to a leader that has lost its vote.
     /// A stopping node sends a last one, so that the leader need not wait for the lease to expire.
     pub async fn beat(&self) {
         let links = self.report_links();
         let bytes =
             encode_beat(self.cluster, &self.link.beat(self.node, xsan_control_raft::clock::now()), links);
-        for (node, address) in self.addresses(|node| node.voter) {
+        let leader = self.leader.present();
+        for (node, address) in self.addresses(|node| node.voter || Some(node.id) == leader) {
             self.send_to(&bytes, node, address).await;
         }
     }
@@ -236,7 +237,7 @@ impl Heartbeats {
         }
     }
 
-    fn addresses(&self, is_wanted: fn(&&Node) -> bool) -> Vec<(NodeId, SocketAddr)> {
+    fn addresses(&self, is_wanted: impl Fn(&&Node) -> bool) -> Vec<(NodeId, SocketAddr)> {
         let state = self.state.borrow().clone();
         let nodes = state.map().nodes.values().filter(is_wanted);
         nodes.map(|node| (node.id, self.addresses.of_node(node))).collect()

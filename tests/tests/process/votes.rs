@@ -1,5 +1,7 @@
 //! Which nodes vote in Raft. Maintenance and removal count the votes, and not only replicas.
 
+use std::time::{Duration, Instant};
+
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::ClusterStatusReply;
 use xsan_tests::cluster::node::NodeOptions;
@@ -61,6 +63,22 @@ fn with_a_witness_either_host_may_fail() {
         cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     }
     assert!(cluster.content(1, "vm", content.len()).unwrap() == content);
+}
+
+/// Regression: it got no beats any more, so all leases ended until it resigned.
+#[test]
+fn a_leader_that_loses_its_vote_stops_no_write() {
+    let cluster = Cluster::start_small(4).unwrap();
+    cluster.create_volume("vm", "16MiB", 3).unwrap();
+    let leader = cluster.leader().unwrap();
+    cluster.run(&format!("node vote {} never", cluster.node(leader).name)).unwrap();
+    wait_voters(&cluster, &Vec::from_iter((0..4).filter(|index| *index != leader)));
+    let (mut client, began) = (cluster.connect(leader, "vm").unwrap(), Instant::now());
+    while began.elapsed() < Duration::from_secs(5) {
+        client.write_fua(0, &[1; 4096]).unwrap();
+    }
+    assert!(!cluster.node(leader).log_text().unwrap().contains("resigns"));
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
 }
 
 #[test]
