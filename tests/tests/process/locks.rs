@@ -94,6 +94,16 @@ pub fn lock(file: &File, kind: i32, command: i32) -> std::io::Result<()> {
     if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
+/// It does not conflict with the locks of a guest, and ends with its file.
+fn flock_holds_on_all_hosts(hosts: [&Host; 2]) {
+    let [first, second] = hosts.map(|host| File::open(host.path("vm.img")).unwrap());
+    first.try_lock().unwrap();
+    assert!(matches!(second.try_lock_shared(), Err(fs::TryLockError::WouldBlock)));
+    drop(first);
+    second.lock().unwrap();
+    second.unlock().unwrap();
+}
+
 #[test]
 fn a_guest_starts_on_one_host_only() {
     let cluster = cluster_with_pool(2);
@@ -103,6 +113,7 @@ fn a_guest_starts_on_one_host_only() {
     assert_locked(&here.path("vm.img"));
     assert_locked(&there.path("vm.img"));
     assert_eq!(locked_by(&cluster), ["node-001"]);
+    flock_holds_on_all_hosts([&here, &there]);
     // The locks outlive the processes of the node.
     cluster.cli_at(1, &["snapshot", "create", "images/vm.img@first"]).unwrap();
     cluster.kill_data(0).unwrap();

@@ -20,7 +20,7 @@ use xsan_protocol::proto::LockAction;
 
 use super::calls;
 use super::handles::Handles;
-use super::locks::LockRequest;
+use super::locks::{LAST, LockRequest};
 use super::names::{self, Names};
 use super::{mount, tpm};
 use crate::signals::{self, Signals};
@@ -324,6 +324,20 @@ impl Filesystem for LibvirtPools {
                 Err(number) => reply.error(error(number)),
             }
         });
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        kind: LockType,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.setlk(request, ino, handle, owner, LAST, LAST, kind, pid, waits, reply);
     }
 
     fn fallocate(

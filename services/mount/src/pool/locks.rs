@@ -1,11 +1,11 @@
 //! Locks of one file. They hold between the programs of all hosts, so that no guest is started twice.
 //!
 //! The cluster keeps them. The control plane decides when those of a dead host end.
-//! Locks of `flock` stay with the kernel, and hold on this host only.
+//! `flock` locks a byte that `fcntl` cannot reach, so the two kinds do not conflict.
 //!
 //! When locks end
 //! - The kernel reports each close of a file (flush), with the process. Its locks on the file end then.
-//! - Locks of an open file description (OFD), which QEMU uses, end with its release. The kernel reports no unlock.
+//! - Locks of an open file description (OFD), which QEMU and `flock` use, end with its release. The kernel reports no unlock.
 //! - This host was cut off, and another one needed the file. `confirm` finds that out.
 //!
 //! Invariant: no request reaches the volume for an open file that lost its locks.
@@ -27,8 +27,8 @@ use super::records::Table;
 use super::server::Server;
 use crate::signals::Signals;
 
-/// The last byte that a lock can have.
-const LAST: u64 = i64::MAX as u64;
+/// The last byte that a lock can have. Those of `fcntl` end before it.
+pub const LAST: u64 = 1 << 63;
 /// How long a refused lock is tried again. A program does not wait for the end of locks when it closes a file.
 const RELEASE_WAIT: Duration = Duration::from_millis(200);
 /// How long a program that closes a file waits for the end of its locks.

@@ -32,7 +32,7 @@ struct Properties;
 
 impl Filesystem for Properties {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS);
+        let locks = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS);
         locks.map_err(|_| io::Error::from(io::ErrorKind::Unsupported))?;
         // It changes the layout of a request, and the sessions of the workers do not learn of it.
         config.remove_capabilities(InitFlags::FUSE_SETXATTR_EXT);
