@@ -39,6 +39,7 @@ pub fn progress(message: &Append, answer: Answer) -> Progress {
     let impossible = || NetworkError::new(&std::io::Error::other("a conflict before the first entry"));
     Ok(match answer? {
         AppendAnswer::Success => Ok(message.last_log_id()),
+        AppendAnswer::PartialSuccess(last) => Ok(last),
         AppendAnswer::Conflict => {
             Err(AppendError::Conflict { log_id: message.prev_log_id.ok_or_else(impossible)?, hint: None })
         }

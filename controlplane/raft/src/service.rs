@@ -32,6 +32,8 @@ pub type SnapshotAnswer = SnapshotResponse<TypeConfig>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub enum AppendAnswer {
     Success,
+    /// The follower has the entries up to this one.
+    PartialSuccess(Option<super::LogId>),
     Conflict,
     HigherVote(super::Vote),
 }

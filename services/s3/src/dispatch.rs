@@ -278,13 +278,14 @@ mod tests {
     #[tokio::test]
     async fn an_early_reply_is_one_document() {
         let failed = error_reply(
-            s3s::s3_error!(PreconditionFailed),
+            s3s::s3_error!(PreconditionFailed, "no"),
             &Exchange::new("7".into(), Arc::default(), Arc::default()),
         );
         let mut reply = early_reply(async { failed }.boxed());
         assert_eq!(reply.status(), StatusCode::OK);
         let text = reply.body_mut().store_all_limited(1000).await.expect("the body is short");
-        let error = b"<Error><Code>PreconditionFailed</Code><RequestId>7</RequestId></Error>";
+        let error =
+            b"<Error><Code>PreconditionFailed</Code><Message>no</Message><RequestId>7</RequestId></Error>";
         assert_eq!(text, [XML_DECLARATION, error].concat());
     }
 }

@@ -317,6 +317,7 @@ fn rpc_seeds() -> Vec<Vec<u8>> {
         serde_json::to_vec(&SnapshotHead::new(vote, meta, &[7; 100])),
         serde_json::to_vec(&VoteAnswer::new(vote, Some(last), true)),
         serde_json::to_vec(&AppendAnswer::Success),
+        serde_json::to_vec(&AppendAnswer::PartialSuccess(Some(last))),
         serde_json::to_vec(&AppendAnswer::Conflict),
         serde_json::to_vec(&AppendAnswer::HigherVote(vote)),
         serde_json::to_vec(&SnapshotAnswer::new(vote)),

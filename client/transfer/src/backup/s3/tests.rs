@@ -37,8 +37,7 @@ fn page(entries: &str) -> String {
     )
 }
 
-const POINT: &str =
-    "<Contents><Key>vm/p.point</Key><ETag>e</ETag><LastModified>t</LastModified><Size>9</Size></Contents>";
+const POINT: &str = "<Contents><Key>vm/p.point</Key><ETag>e</ETag><LastModified>2027-01-01T00:00:00.000Z</LastModified><Size>9</Size></Contents>";
 
 fn list_error(text: impl Fn() -> String + Send + 'static) -> String {
     bucket(move |_| ("200 OK", text())).list("").expect_err("it is refused").to_string()
