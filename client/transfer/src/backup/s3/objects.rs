@@ -46,9 +46,11 @@ impl Listing {
         self.token.take().into_iter().for_each(|token| action.with_continuation_token(token));
         let text = String::from_utf8_lossy(&bucket.fetch(action.sign(SIGNED_FOR).as_str())?).into_owned();
         let page = ListObjectsV2::parse_response(&text).map_err(|_| {
-            io::Error::other(format!("{} does not answer as a server of S3", bucket.server()))
+            io::Error::other(format!(
+                "{} does not answer as a server of S3, or has cut its list off",
+                bucket.server()
+            ))
         })?;
-        self.pages.check_whole(&text)?;
         if let Some(token) = &page.next_continuation_token {
             self.pages.check_progress(token, page.contents.is_empty())?;
         }

@@ -1,4 +1,4 @@
-//! Checks the pages of a list. With a cut one, a restore would take an older point for the newest.
+//! Checks that the pages of a list come to an end.
 
 use std::collections::HashSet;
 use std::io;
@@ -15,12 +15,6 @@ pub struct Pages {
 impl Pages {
     pub fn of(server: String) -> Self {
         Self { server, tokens: HashSet::new(), empty_in_a_row: 0 }
-    }
-
-    /// `rusty-s3` accepts a page without its end.
-    pub fn check_whole(&self, text: &str) -> io::Result<()> {
-        let cut = |_| io::Error::other(format!("{} sends a list that is cut off", self.server));
-        roxmltree::Document::parse(text).map(drop).map_err(cut)
     }
 
     /// `token` names the next page.

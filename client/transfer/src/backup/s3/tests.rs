@@ -46,7 +46,10 @@ fn list_error(text: impl Fn() -> String + Send + 'static) -> String {
 #[test]
 fn a_list_that_is_cut_or_endless_is_refused() {
     assert_eq!(bucket(|_| ("200 OK", page(POINT))).list("").expect("it is whole").len(), 1);
-    assert!(list_error(|| page(POINT).replace("</ListBucketResult>", "")).contains("cut off"));
+    // With a cut list, a restore would take an older point for the newest.
+    for length in 0..page(POINT).len() {
+        assert!(list_error(move || page(POINT)[..length].to_owned()).contains("cut its list off"));
+    }
     assert!(list_error(|| page(&format!("<IsTruncated>true</IsTruncated>{POINT}"))).contains("server of S3"));
     let next = |token: u32| format!("<NextContinuationToken>{token}</NextContinuationToken>");
     assert!(list_error(move || page(&(next(1) + POINT))).contains("does not end"));
