@@ -523,3 +523,23 @@ fn every_script_installs_its_tools() {
     let broken: Vec<String> = others.filter(|(_, text)| !calls(&lines(text))).map(|(name, _)| name).collect();
     assert_none("scripts that do not call tools/setup", &broken);
 }
+
+/// The programs of 0.5.0 called themselves 0.4.0, so no package manager would have taken them for an upgrade.
+#[test]
+fn programs_packages_and_images_have_the_newest_version_of_the_changelog() {
+    let version = env!("CARGO_PKG_VERSION");
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).unwrap();
+    let newest = changelog.lines().find_map(|line| line.strip_prefix("## ")?.split([',', ' ']).next());
+    assert_eq!(newest, Some(version));
+    let mut broken = Vec::new();
+    let texts = files(&[".md", ".yaml", "Containerfile"]).into_iter().map(|file| (file.name, file.text));
+    for (name, text) in texts.chain(scripts()) {
+        for start in ["xsan:", "xsan_", "xsan-", "xsan-proxmox_", "\nversion: ", "appVersion: "] {
+            let rests =
+                text.split(start).skip(1).filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+            let others = rests.filter(|rest| rest.get(1..2) == Some(".") && !rest.starts_with(version));
+            broken.extend(others.map(|rest| format!("{name}: {start}{}", rest.lines().next().unwrap())));
+        }
+    }
+    assert_none("names with another version", &broken);
+}
