@@ -1,7 +1,6 @@
 //! Gives s3s the secret of a key, and decides whether a request with a valid signature, or without one, may go on.
 //!
-//! s3s does not check the age of a version 2 signature, or that a version 4 signature covers all `x-amz-` headers.
-//! Without the second check, the holder of a presigned PUT could add `x-amz-copy-source` to it.
+//! s3s does not check the age of a version 2 signature.
 //!
 //! s3s treats a repeated header or parameter as missing when it checks a signature, and skips values that are not UTF-8.
 //! Other steps do not. So a request is refused if the steps could read it differently.
@@ -171,33 +170,19 @@ fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3
     if lifetime > Some(PRESIGNED_LIFETIME_MAX) {
         return Err(s3_error!(AccessDenied, "a presigned URL is valid for at most 7 days"));
     }
-    let signed = match authorization {
-        Some(text) if text.starts_with("AWS ") => {
-            check_age(headers)?;
-            None
-        }
-        Some(text) => match text.split("SignedHeaders=").collect::<Vec<_>>()[..] {
-            [_, rest] => Some(rest.split(',').next().unwrap_or_default()),
-            _ => return Err(s3_error!(AuthorizationHeaderMalformed, "SignedHeaders must appear once")),
-        },
-        None => parameter("X-Amz-Signature").map(|_| parameter("X-Amz-SignedHeaders").unwrap_or_default()),
-    };
-    let Some(signed) = signed else {
-        // The holder of a presigned PUT could otherwise add `tagging&tagging`, and so choose another call.
-        let mut seen = BTreeSet::new();
-        if let Some((name, _)) = query.iter().find(|(name, _)| !seen.insert(name.clone())) {
-            return Err(s3_error!(InvalidArgument, "the parameter {name:?} is repeated"));
-        }
-        // Version 2 signs all these headers, but not their copies in the query.
-        query.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"));
-        return Ok(false);
-    };
-    let needs_signature = |name: &&str| name.starts_with("x-amz-") && *name != "x-amz-content-sha256";
-    let mut names = headers.keys().map(http::HeaderName::as_str).filter(needs_signature);
-    match names.find(|name| !signed.split(';').any(|covered| covered == *name)) {
-        Some(name) => Err(s3_error!(AccessDenied, "the signature does not cover the header {name}")),
-        None => Ok(true),
+    match authorization {
+        Some(text) if text.starts_with("AWS ") => check_age(headers)?,
+        None if parameter("X-Amz-Signature").is_none() => {}
+        _ => return Ok(true),
     }
+    // The holder of a presigned PUT could otherwise add `tagging&tagging`, and so choose another call.
+    let mut seen = BTreeSet::new();
+    if let Some((name, _)) = query.iter().find(|(name, _)| !seen.insert(name.clone())) {
+        return Err(s3_error!(InvalidArgument, "the parameter {name:?} is repeated"));
+    }
+    // Version 2 signs all these headers, but not their copies in the query.
+    query.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"));
+    Ok(false)
 }
 
 fn check_age(headers: &HeaderMap) -> S3Result {
