@@ -2,12 +2,12 @@
 
 use std::fmt::Write;
 
+pub use xsan_formats::objects::RESTORE_MARK;
+
 use crate::proto::{FileInfo, FileSystemUsage};
 
 /// The inode of the root directory.
 pub const ROOT_INODE: u64 = 1;
-/// Begins the name of the first file or object of a restore, which removes it at its end.
-pub const RESTORE_MARK: &str = "XSAN-RESTORE-INCOMPLETE";
 /// Most bytes of a path.
 pub const PATH_BYTES_MAX: usize = 64 << 10;
 

@@ -23,7 +23,7 @@ impl ControlClient {
             policy: policy.to_owned(),
             ..Default::default()
         };
-        self.call::<calls::CreateFileSystem>(request).await
+        self.create_file_system_with(request).await
     }
 
     /// Lists the file systems, sorted by name.

@@ -134,6 +134,8 @@ impl FeatureLevel {
     pub const OWN_COUNTS: Self = Self::WHOLE_COPIES;
     /// xsan-meta restores points, undeletes objects and switches versioning for the page.
     pub const RESTORES: Self = Self::WHOLE_COPIES;
+    /// The catalog says which buckets and file systems a restore has created.
+    pub const RESTORE_MARKS: Self = Self::WHOLE_COPIES;
 }
 
 /// The capabilities of level 6.

@@ -9,6 +9,10 @@ use crate::proto::{
 
 /// The owner with which xsan-meta opens a data volume.
 pub const GATEWAY_OWNER: &str = "xsan-meta";
+/// Begins the name of the first file or object of a restore, which removes it at its end.
+///
+/// Alone, it marks the time from the creation of the file system or bucket until that name exists.
+pub const RESTORE_MARK: &str = "XSAN-RESTORE-INCOMPLETE";
 
 /// Splits the name of a hidden volume into the kind of its store and the rest.
 fn split_internal(volume: &str) -> Option<(StoreKind, &str)> {

@@ -228,8 +228,10 @@ cluster! {
     SetStorePolicy: Operator changes Repeatable, needs OBJECT_STORES "the cluster can store objects and files",
         plans[dry_run],
         sdk[set_store_policy(request) -> SetStorePolicyReply];
+    /// Creates a file system, with all options of the call.
     CreateFileSystem: Tenant changes Once, needs OBJECT_STORES "the cluster can store objects and files",
-        tenant(name: file_system) -> whole;
+        tenant(name: file_system) -> whole,
+        sdk[create_file_system_with(request) -> ObjectStoreStatus];
     DeleteFileSystem: Tenant changes Repeatable, needs OBJECT_STORES "the cluster can store objects and files",
         tenant(checked) -> whole;
     CreateFileSnapshot: Tenant changes Once, needs OBJECT_STORES "the cluster can store objects and files",

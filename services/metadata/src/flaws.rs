@@ -11,6 +11,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_gateway::{Gateway, Result};
 use xsan_protocol::error::Code;
+use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::proto::MetaProblem;
 use xsan_s3::flaws::Inspector;
 use xsan_trust::Trust;
@@ -23,7 +24,7 @@ use crate::problems::Problems;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// All buckets are read this often, and after each new service or key, and each change of the webhooks.
 const PASS_INTERVAL: Duration = Duration::from_secs(3600);
-/// A new bucket is read after this many intervals. A restore has marked it by then.
+/// A new bucket is read after this many intervals. A restore before feature level 7 has marked it by then.
 const NEW_INTERVALS: usize = 5;
 /// A pause for each bucket, so that many buckets do not keep their service busy.
 const BUCKET_PAUSE: Duration = Duration::from_millis(1);
@@ -32,7 +33,12 @@ const ANSWER_WAIT: Duration = Duration::from_secs(2);
 const REPORTED_MAX: usize = 32;
 
 fn unfinished(object: &str, mark: &str) -> MetaProblem {
-    let message = format!("{object}: it has the mark {mark}");
+    let message = match mark {
+        RESTORE_MARK => {
+            format!("{object}: its restore has not copied anything; if that has ended, delete it")
+        }
+        _ => format!("{object}: it has the mark {mark}"),
+    };
     MetaProblem { code: Code::VolumeIncomplete.number().into(), message, ..MetaProblem::default() }
 }
 

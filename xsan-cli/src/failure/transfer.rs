@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use xsan_protocol::error::Code;
+use xsan_protocol::files::RESTORE_MARK;
 use xsan_transfer::backup::{BackupError, Damage, RepositoryError};
 use xsan_transfer::diff::Difference;
 use xsan_transfer::image::{ImageError, ZIP_PASSWORD};
@@ -59,13 +60,16 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
         BackupError::VolumeExists { .. } => "give the new volume another name with --name".into(),
         BackupError::InTheWay { .. } => "restore a copy under another name with --name; or remove that first".into(),
         BackupError::Guest { .. } => "follow the message, then repeat the command".into(),
+        BackupError::BucketIncomplete { name, mark } if mark == RESTORE_MARK => {
+            format!("wait for it; else delete the empty bucket with xsan-cli bucket delete {name}, and restore again").into()
+        }
         BackupError::BucketIncomplete { mark, .. } => {
             format!("repeat the restore that the object {mark} names; or choose another --name; or delete that object to keep the bucket as it is").into()
         }
         BackupError::KeysWritten { .. } => "for their saved values, restore the point under another name".into(),
         BackupError::PolicyNamesBucket { .. } => "leave out --name, or --with-rules".into(),
         BackupError::RepositoryInside { .. } => "choose a repository outside this bucket".into(),
-        BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name; a restore that was killed at its start leaves an empty one, which you can delete".into(),
+        BackupError::FileSystemExists { .. } | BackupError::BucketExists { .. } => "give the new one another name with --name".into(),
         BackupError::FileSystemIncomplete { mark, .. } => {
             format!("wait for it; else delete the file system, or remove /{mark} to keep it as it is").into()
         }

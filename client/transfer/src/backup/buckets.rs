@@ -10,6 +10,7 @@ mod save;
 
 use prost::Message;
 use xsan_client::Bucket;
+use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::proto::{SavedBucket, SavedValue};
 
 pub use restore::{check, restore};
@@ -47,7 +48,8 @@ impl TreeEntry for Entry {
 /// Returns the key that shows a restore that has not ended.
 async fn find_mark(bucket: &Bucket) -> Result<Option<String>, TransferError> {
     let key = bucket.saved().await?.restore_key;
-    Ok(if !key.is_empty() && has(bucket, &key).await? { Some(key) } else { None })
+    let is_marked = key == RESTORE_MARK || !key.is_empty() && has(bucket, &key).await?;
+    Ok(is_marked.then_some(key))
 }
 
 async fn has(bucket: &Bucket, key: &str) -> Result<bool, TransferError> {

@@ -78,6 +78,7 @@ impl ClusterState {
             created_unix_ms: add.created_unix_ms,
             creator: new.creator.clone(),
             request: add.request,
+            is_restored: new.is_restored && self.feature_level() >= FeatureLevel::RESTORE_MARKS,
         };
         self.change_catalog(touched).buckets.insert(index, bucket);
         Ok(Reply::Done)

@@ -139,8 +139,9 @@ impl ClusterState {
             &NewStore { kind, name, policy, created_unix_ms, request, default_replica_count },
             touched,
         )?;
+        let is_restored = new.is_restored && self.feature_level() >= FeatureLevel::RESTORE_MARKS;
         let store = self.change_catalog(touched).stores.last_mut().expect("it was just added");
-        (store.root_uid, store.root_gid) = (new.root_uid, new.root_gid);
+        (store.root_uid, store.root_gid, store.is_restored) = (new.root_uid, new.root_gid, is_restored);
         Ok(Reply::Done)
     }
 

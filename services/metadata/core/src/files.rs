@@ -20,12 +20,14 @@ pub(crate) mod reclaim;
 use std::time::Duration;
 
 use xsan_formats::error::Code;
+use xsan_formats::objects::RESTORE_MARK;
+use xsan_formats::proto::ObjectStore;
 
 use crate::error::{Fault, Stop};
 use crate::keys;
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
-use crate::proto::{Done, FilesState, Inode, LateChange, Refusal, SetInode, Time};
+use crate::proto::{Done, FilesState, Inode, LateChange, MakeName, Refusal, SetInode, Time};
 use crate::sessions::Sessions;
 use crate::tables::Transaction;
 
@@ -162,12 +164,24 @@ pub(crate) fn load(txn: &Transaction, id: u64) -> Result<Option<Inode>, Fault> {
     Ok(txn.get(&keys::inode(id))?.or_else(|| (id == ROOT).then(root)))
 }
 
-/// Gives the root of a new file system its times and its first owner.
-pub(crate) fn create_root(txn: &mut Transaction, time: Time, (uid, gid): (u32, u32)) -> Result<(), Fault> {
-    if let Some(root) = load(txn, ROOT)?.filter(|root| root.accessed.is_none()) {
-        let time = Some(time);
-        let (modified, changed) = (root.modified.or(time), root.changed.or(time));
-        txn.put(keys::inode(ROOT), &Inode { accessed: time, modified, changed, uid, gid, ..root });
+/// Gives the root of a new file system its times and its first owner, and the mark of a restore that has created it.
+pub(crate) fn create_root(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    store: &ObjectStore,
+) -> Result<(), Fault> {
+    let Some(root) = load(txn, ROOT)?.filter(|root| root.accessed.is_none()) else { return Ok(()) };
+    let (time, uid, gid) =
+        (Duration::from_millis(store.created_unix_ms).into(), store.root_uid, store.root_gid);
+    let (modified, changed) = (root.modified.or(Some(time)), root.changed.or(Some(time)));
+    txn.put(keys::inode(ROOT), &Inode { accessed: Some(time), modified, changed, uid, gid, ..root });
+    if store.is_restored {
+        let (name, mode) = (RESTORE_MARK.into(), REGULAR | 0o644);
+        let mark = MakeName { directory: ROOT, name, mode, uid, gid, ..MakeName::default() };
+        // A new root has no name and no quota that could refuse it.
+        if let Err(Stop::Failed(fault)) = (Tree { txn, sessions, session: 0, time }).make(&mark) {
+            return Err(fault);
+        }
     }
     Ok(())
 }

@@ -172,10 +172,7 @@ impl<C> Service<C> {
         self.tables.branch = object_store.branch;
         self.has_buckets = object_store.kind() == StoreKind::Objects;
         if object_store.kind() == StoreKind::Files {
-            let created = Duration::from_millis(object_store.created_unix_ms).into();
-            self.change(|txn, _| {
-                files::create_root(txn, created, (object_store.root_uid, object_store.root_gid))
-            })?;
+            self.change(|txn, sessions| files::create_root(txn, sessions, object_store))?;
         }
         // One change for each, because all together may exceed the log.
         for session in self.sessions.foreign(object_store.id) {

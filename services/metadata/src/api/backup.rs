@@ -8,12 +8,13 @@ use tonic::codegen::BoxStream;
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::list::Kind;
 use xsan_meta_core::proto::{
-    BucketRecord, Configure, Delete, Deletion, Entry, GetBucket, GetPart, List, LookUp, Part, Parts, Refusal,
-    Rule, Seen, Value,
+    BucketRecord, Configure, Counts, Delete, Deletion, Entry, GetBucket, GetPart, List, LookUp, Part, Parts,
+    Refusal, Rule, Seen, Value,
 };
 use xsan_meta_gateway::{Bucket, Gateway, Reader};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::proto::{
     self, BackupMark, Conflicts, GetObjectReply, RestoredValue, SavedValue, ValueCursor,
@@ -43,7 +44,8 @@ fn decode<T: Message + Default>(object: &str, bytes: &[u8]) -> Result<T, Refusal
 }
 
 pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, Refusal> {
-    let state = open(gateway, name).await?.call(GetBucket {}).await?;
+    let bucket = open(gateway, name).await?;
+    let state = bucket.call(GetBucket {}).await?;
     let (counts, mut record) = (state.counts.unwrap_or_default(), state.record.unwrap_or_default());
     let marks =
         record.documents.extract_if(.., |name, _| name.starts_with(MARK_START)).map(|(name, text)| {
@@ -54,8 +56,11 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
         });
     let mut marks = Vec::from_iter(marks);
     marks.sort_by(|a, b| (a.created_unix_ms, &a.name).cmp(&(b.created_unix_ms, &b.name)));
-    let restore_key =
-        String::from_utf8_lossy(&record.documents.remove(RESTORE).unwrap_or_default()).into_owned();
+    let noted = record.documents.remove(RESTORE).unwrap_or_default();
+    let restore_key = match awaits_mark(&bucket, &counts) {
+        true => RESTORE_MARK.to_owned(),
+        false => String::from_utf8_lossy(&noted).into_owned(),
+    };
     Ok(proto::SavedBucket {
         marks,
         restore_key,
@@ -70,8 +75,18 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
     })
 }
 
+/// Whether a restore has created the bucket, and has not put its first object.
+fn awaits_mark(bucket: &Bucket, counts: &Counts) -> bool {
+    bucket.record.is_restored && counts.counters.is_empty()
+}
+
 /// Returns the key that shows a restore that has not ended. An operator accepts the bucket by deleting it.
 pub async fn find_mark(bucket: &Bucket, record: &BucketRecord) -> Result<Option<String>, Refusal> {
+    if bucket.record.is_restored
+        && awaits_mark(bucket, &bucket.call(GetBucket {}).await?.counts.unwrap_or_default())
+    {
+        return Ok(Some(RESTORE_MARK.to_owned()));
+    }
     let Some(key) = record.documents.get(RESTORE) else { return Ok(None) };
     let prefix = String::from_utf8_lossy(key).into_owned();
     let page = bucket.call(List { prefix: prefix.clone(), limit: 1, ..List::default() }).await?;

@@ -1,7 +1,7 @@
 //! Makes a new bucket from a point. The same command continues a restore that has failed.
 //!
 //! Invariants
-//! - The bucket has a mark from before its first value until it is complete.
+//! - The bucket has a mark from its creation until it is complete. Before feature level 7, it gets it a moment later.
 //! - No value that a client has written meanwhile is deleted or covered.
 //! - The service takes each saved value once, in its order. So restores of one point may overlap.
 
@@ -42,11 +42,11 @@ pub async fn restore(
     };
     check_name(point, saved, &name, with_rules)?;
     let (bucket, mut cancellations) = (ObjectClient::new(client).bucket(&name), monitor.cancellations()?);
-    request.conflicts = *conflicts;
+    (request.conflicts, request.is_restored) = (*conflicts, true);
     let (mark, continues) = find_begun(client, &bucket, point, with_rules).await?;
     if !continues {
         client.create_bucket(request).await.about("bucket", &name)?;
-        // Without its mark, the bucket would pass for a complete one.
+        // Without the object that names its point, no restore could continue it.
         if let Err(cause) = put_mark(&bucket, &mark).await {
             if let Err(kept) = bucket.delete_bucket().await {
                 monitor.warn(format_args!("bucket {name} is incomplete; delete it: {kept}"));

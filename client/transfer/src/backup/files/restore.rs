@@ -1,6 +1,7 @@
 //! Makes a new file system from a point.
 //!
-//! Invariant: its root has a mark from before its first file until it is complete. A failure deletes it again; a kill does not.
+//! Invariant: its root has a mark from its creation until it is complete. Before feature level 7, it gets it a moment later.
+//! A failure deletes the file system again; a kill does not.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_client::{ControlClient, Exact, FileChange, FileSystem, ObjectClient, PutFileOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{FileKind, RESTORE_MARK};
-use xsan_protocol::proto::NewFile;
+use xsan_protocol::proto::{CreateFileSystemRequest, NewFile};
 
 use super::{Entry, check_complete};
 use crate::backup::chunks::{Chunk, Content, Parts, SMALL_IN_FLIGHT, for_each};
@@ -52,7 +53,10 @@ pub async fn restore(
     let point = chain.last().expect("a chain has its point");
     let ((parts, entries), mut cancellations) =
         (Parts::open(monitor, repository, chain).await?, monitor.cancellations()?);
-    match client.create_file_system(name, policy).await {
+    let (policy, is_restored) = (policy.to_owned(), true);
+    let request =
+        CreateFileSystemRequest { name: name.to_owned(), policy, is_restored, ..Default::default() };
+    match client.create_file_system_with(request).await {
         Err(error) if error.code() == Code::AlreadyExists => return Err(refuse_present(client, name).await),
         created => drop(created.about("file system", name)?),
     }
@@ -102,6 +106,11 @@ impl Filler {
     async fn fill<'a>(&self, entries: &'a [Entry], mark: &str) -> Result<(), TransferError> {
         let files = &self.files;
         files.put(mark, MARK_TEXT, &PutFileOptions::default()).await?;
+        // The saved files may have the name of the first mark.
+        match files.remove(format!("/{RESTORE_MARK}")).await {
+            Err(error) if error.code() == Code::PathNotFound => {}
+            removed => removed?,
+        }
         let depth = |entry: &&Entry| entry.path.iter().filter(|byte| **byte == b'/').count();
         let (mut directories, others): (Vec<_>, Vec<_>) =
             entries.iter().partition(|entry| entry.info.is_directory());

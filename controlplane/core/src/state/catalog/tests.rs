@@ -36,6 +36,24 @@ fn buckets_share_the_store_of_their_policy_unless_they_name_another() {
     assert_eq!(ClusterState::load(records.iter().map(|(key, value)| (&key[..], &value[..]))), Ok(state));
 }
 
+/// A node of 0.4.0 would have another state.
+#[test]
+fn the_catalog_names_restores_only_after_the_upgrade() {
+    for (level, is_named) in [(FeatureLevel::GUARDS, false), (FeatureLevel::RESTORE_MARKS, true)] {
+        let mut state = sample::at_level(&sample::state(3, 3), level);
+        for mut command in [sample::add_bucket("aaa", "", ""), sample::add_file_system("home", "")] {
+            match &mut command {
+                Command::AddBucket(add) => add.bucket.as_mut().unwrap().is_restored = true,
+                Command::AddFileSystem(add) => add.file_system.as_mut().unwrap().is_restored = true,
+                _ => unreachable!(),
+            }
+            assert_eq!(code(&mut state, command), None);
+        }
+        let (bucket, files) = (state.catalog.bucket("aaa"), state.catalog.file_system("home"));
+        assert_eq!([bucket.unwrap().is_restored, files.unwrap().is_restored], [is_named; 2]);
+    }
+}
+
 #[test]
 fn only_the_present_appointment_opens_the_metadata_and_no_command_changes_the_volumes() {
     let mut state = sample::state(3, 3);
