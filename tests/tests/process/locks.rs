@@ -86,12 +86,17 @@ fn locked_by(cluster: &Cluster) -> Vec<String> {
 
 /// Locks or unlocks one byte for an open file.
 pub fn lock(file: &File, kind: i32, command: i32) -> std::io::Result<()> {
+    lock_range(file, kind, command, (7, 1)).map(drop)
+}
+
+/// Takes the start and the length. Returns the kind of lock that a test has found.
+fn lock_range(file: &File, kind: i32, command: i32, (start, length): (i64, i64)) -> std::io::Result<i32> {
     // SAFETY: all fields are numbers, and zero is valid for each.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
-    (range.l_type, range.l_start, range.l_len) = (kind as libc::c_short, 7, 1);
+    (range.l_type, range.l_start, range.l_len) = (kind as libc::c_short, start, length);
     // SAFETY: the file is open, and `range` lives until the call returns.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut range) };
-    if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+    if result == 0 { Ok(range.l_type.into()) } else { Err(std::io::Error::last_os_error()) }
 }
 
 /// It does not conflict with the locks of a guest, and ends with its file.
@@ -101,6 +106,14 @@ fn flock_holds_on_all_hosts(hosts: [&Host; 2]) {
     assert!(matches!(second.try_lock_shared(), Err(fs::TryLockError::WouldBlock)));
     drop(first);
     second.lock().unwrap();
+    // A lock up to the end of the file touches the byte of `flock`. A test of it then failed with EIO.
+    second.lock_shared().unwrap();
+    lock_range(&second, libc::F_RDLCK, libc::F_OFD_SETLK, (1000, 0)).unwrap();
+    for host in hosts {
+        let other = File::open(host.path("vm.img")).unwrap();
+        assert_eq!(lock_range(&other, libc::F_WRLCK, libc::F_OFD_GETLK, (1000, 0)).unwrap(), libc::F_RDLCK);
+    }
+    lock_range(&second, libc::F_UNLCK, libc::F_OFD_SETLK, (1000, 0)).unwrap();
     second.unlock().unwrap();
 }
 

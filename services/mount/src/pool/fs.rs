@@ -287,7 +287,8 @@ impl Filesystem for LibvirtPools {
                 Ok(None) => reply.locked(start, end, LockType::Unlock, 0),
                 Ok(Some(lock)) => {
                     let kind = if lock.is_exclusive { LockType::Write } else { LockType::Read };
-                    reply.locked(lock.start, lock.end, kind, 0);
+                    // The range may have merged with the byte of a `flock`, and the kernel takes no such end.
+                    reply.locked(lock.start, lock.end.min(i64::MAX.cast_unsigned()), kind, 0);
                 }
                 Err(number) => reply.error(error(number)),
             }
