@@ -131,7 +131,6 @@ fn commands_on_a_new_cluster() {
     block_on(objects_example::run(addresses(&cluster))).unwrap();
     stores::file_systems_are_created_shown_and_deleted(&cluster);
     stores::a_store_moves_to_another_policy(&cluster);
-    restores::a_restore_that_is_killed_after_its_creation_is_reported(&cluster);
 }
 
 #[test]

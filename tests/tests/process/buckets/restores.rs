@@ -9,7 +9,9 @@ use xsan_tests::cluster::Cluster;
 
 use super::{addresses, block_on, cli, done, piped, put};
 
-pub fn a_restore_that_is_killed_after_its_creation_is_reported(cluster: &Cluster) {
+#[test]
+fn a_restore_that_is_killed_after_its_creation_is_reported() {
+    let cluster = &Cluster::start_small(3).unwrap();
     let repository = cluster.directory().join("repository");
     std::fs::create_dir(&repository).unwrap();
     let words = |line: &'static str| Vec::from_iter(line.split(' '));
