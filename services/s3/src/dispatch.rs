@@ -26,8 +26,8 @@ use crate::limits::{CLOCK_SKEW_MAX, COPY_BLANK_INTERVAL, COPY_SILENT_MAX, DOCUME
 use crate::memory::{self, Budget, Memory};
 use crate::request::auth::Keys;
 use crate::request::host::Domains;
-use crate::request::verified::{self, Probe};
-use crate::request::{Client, Exchange, body, header};
+use crate::request::verified::{self, Probe, Verified};
+use crate::request::{Client, Exchange, body, header, version_2};
 use crate::{Options, cors, error, form, wire};
 
 const XML: HeaderValue = HeaderValue::from_static("application/xml");
@@ -52,7 +52,8 @@ impl Dispatcher {
         let mut config = S3Config::default();
         config.xml_max_body_size = DOCUMENT_BYTES_MAX;
         config.post_object_max_file_size = 0;
-        config.enable_sig_v2 = true;
+        // A signature of version 2 does not cover `x-id`, so the holder of a presigned URL could choose another call.
+        config.operation_id_routing = false;
         // The calls check the length of a body themselves. A probe passes the body of an upload on.
         (config.put_object_max_size, config.custom_route_max_body_size) = (None, None);
         config.normalize_content_length = false;
@@ -166,12 +167,7 @@ impl Dispatcher {
         }
     }
 
-    async fn call_s3s(
-        &self,
-        mut head: Parts,
-        body: Body,
-        exchange: &Arc<Exchange>,
-    ) -> S3Result<HttpResponse> {
+    async fn call_s3s(&self, head: Parts, body: Body, exchange: &Arc<Exchange>) -> S3Result<HttpResponse> {
         if head.uri.path().starts_with("/minio/admin/") && !self.is_for_object(&head) {
             return Err(s3s::s3_error!(
                 NotImplemented,
@@ -181,14 +177,18 @@ impl Dispatcher {
             let bucket = self.domains.only_bucket(&head);
             return form::upload((&self.service, &self.gateway), bucket, head, body, exchange).boxed().await;
         }
-        if self.domains.bucket_in_host(&head).is_none()
-            && let Some(uri) = verified::signed_uri(&self.service, &head).await
-        {
-            head.uri = uri;
-        }
         let (is_read, has_bare_etag) =
             (head.method == Method::GET, head.headers.contains_key("x-amz-object-attributes"));
-        let reply = verified::call(&self.service, head, body).await.map_err(error::of_s3s)?;
+        let bucket_in_host = self.domains.bucket_in_host(&head);
+        let reply = match version_2::signer(&self.gateway, &head, bucket_in_host.as_deref()).await? {
+            None => verified::call(&self.service, head, body).await,
+            access_key => {
+                let (uri, headers) = (head.uri.clone(), head.headers.clone());
+                let checked = Verified { access_key, uri, headers, trailers: None, is_form: false };
+                verified::call_verified(&self.service, head, body, checked).boxed().await
+            }
+        };
+        let reply = reply.map_err(error::of_s3s)?;
         let reply = match exchange.listed_extras.get() {
             Some(listed) => reply.map(|body| extras::insert(body, listed)),
             None => reply,

@@ -1,6 +1,6 @@
 //! The checks of a request before its call is carried out, and the state that they share.
 //!
-//! - `host` finds the bucket, and `auth` the key. `verified` checks a signature apart from its call.
+//! - `host` finds the bucket, and `auth` the key. `verified` and `version_2` check a signature apart from its call.
 //! - `supported` refuses the calls and guarantees that this server does not have.
 //! - `body` bounds the time of a body, `chunks` the memory of an upload, and `document` that of XML.
 
@@ -11,6 +11,7 @@ mod document;
 pub mod host;
 pub mod supported;
 pub mod verified;
+pub mod version_2;
 
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -1,18 +1,15 @@
 //! Gives s3s the secret of a key, and decides whether a request with a valid signature, or without one, may go on.
 //!
-//! s3s does not check the age of a version 2 signature.
-//!
 //! s3s treats a repeated header or parameter as missing when it checks a signature, and skips values that are not UTF-8.
 //! Other steps do not. So a request is refused if the steps could read it differently.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use http::HeaderMap;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 use xsan_meta_gateway::Gateway;
 use xsan_protocol::proto::AccessKey;
@@ -23,7 +20,7 @@ use super::verified::Verified;
 use super::{Exchange, Signer, header, parameters};
 use crate::access::{Access, Gate, Sender, Step, Subject, Visit};
 use crate::error::OrS3;
-use crate::limits::{CLOCK_SKEW_MAX, PRESIGNED_LIFETIME_MAX};
+use crate::limits::PRESIGNED_LIFETIME_MAX;
 use crate::lock;
 
 /// The access keys of the cluster.
@@ -157,7 +154,7 @@ impl Keys {
     }
 }
 
-/// Makes the checks that s3s leaves out, for the kind of signature that it has chosen. Returns whether it is version 4.
+/// Makes the checks that s3s leaves out, for the kind of signature that was checked. Returns whether it is version 4.
 fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3Result<bool> {
     let parameter =
         |wanted: &str| query.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str());
@@ -170,10 +167,8 @@ fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3
     if lifetime > Some(PRESIGNED_LIFETIME_MAX) {
         return Err(s3_error!(AccessDenied, "a presigned URL is valid for at most 7 days"));
     }
-    match authorization {
-        Some(text) if text.starts_with("AWS ") => check_age(headers)?,
-        None if parameter("X-Amz-Signature").is_none() => {}
-        _ => return Ok(true),
+    if authorization.is_some_and(|text| !text.starts_with("AWS ")) || parameter("X-Amz-Signature").is_some() {
+        return Ok(true);
     }
     // The holder of a presigned PUT could otherwise add `tagging&tagging`, and so choose another call.
     let mut seen = BTreeSet::new();
@@ -183,18 +178,4 @@ fn check_signature(headers: &HeaderMap, query: &mut Vec<(String, String)>) -> S3
     // Version 2 signs all these headers, but not their copies in the query.
     query.retain(|(name, _)| !name.to_ascii_lowercase().starts_with("x-amz-"));
     Ok(false)
-}
-
-fn check_age(headers: &HeaderMap) -> S3Result {
-    let text = header(headers, "x-amz-date").or(header(headers, "date")).unwrap_or_default();
-    let time = Timestamp::parse(TimestampFormat::HttpDate, &text.replace("+0000", "GMT"))
-        .map_err(|_| s3_error!(AccessDenied, "the request has no valid date"))?;
-    let now = SystemTime::now();
-    if (Timestamp::from(now - CLOCK_SKEW_MAX)..=Timestamp::from(now + CLOCK_SKEW_MAX)).contains(&time) {
-        return Ok(());
-    }
-    Err(s3_error!(
-        RequestTimeTooSkewed,
-        "the date of the request differs from the node's clock by over 15 minutes"
-    ))
 }

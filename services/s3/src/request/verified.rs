@@ -1,20 +1,18 @@
-//! Lets s3s check the signature of a request apart from its call. Two kinds of requests need that.
+//! Lets s3s check the signature of a request apart from its call, and gives it requests whose signature is checked.
 //!
-//! - For a call about a bucket, boto3 sends the path `/bucket` and signs `/bucket/` with version 2. Other clients sign the
-//!   path that they send, and s3s accepts only that. Both paths name the same bucket, so a probe asks about the longer one.
-//! - s3s refuses headers that AWS stores or ignores, such as `Expires: 0`. The signature needs them. So s3s first checks
-//!   it, and then gets the request again without these headers and without the signature.
+//! s3s refuses headers that AWS stores or ignores, such as `Expires: 0`. The signature needs them. So s3s first checks
+//! it, and then gets the request again without these headers and without the signature.
 
 use std::sync::{Arc, Mutex};
 
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Uri};
 use s3s::dto::{Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, HttpError, HttpResponse, S3Request, S3Response, S3Result, TrailingHeaders};
-use xsan_protocol::objects::{bucket_name_problem, is_object_header};
+use xsan_protocol::objects::is_object_header;
 
 use super::{auth, parameters};
 
@@ -50,23 +48,6 @@ impl S3Route for Probe {
         *slot.lock().expect("no holder panics") = Some(request);
         Ok(S3Response::new(Body::empty()))
     }
-}
-
-/// Returns the URI with a slash behind its bucket, if the client has signed that. The request must be in path style.
-pub async fn signed_uri(service: &S3Service, head: &Parts) -> Option<Uri> {
-    let bucket = head.uri.path().strip_prefix('/').filter(|bucket| !bucket.contains('/'))?;
-    let query = head.uri.query().unwrap_or_default();
-    let is_version_2 =
-        head.headers.get(AUTHORIZATION).is_some_and(|text| text.as_bytes().starts_with(b"AWS "))
-            || parameters(query).any(|(name, _)| name == "Signature");
-    if !is_version_2 || bucket_name_problem(bucket).is_some() {
-        return None;
-    }
-    let uri: Uri = format!("/{bucket}/?{query}").parse().ok()?;
-    let mut probe = Request::from_parts(head.clone(), Body::empty());
-    *probe.uri_mut() = uri.clone();
-    probe.extensions_mut().insert(Slot::default());
-    (service.call(probe).await.ok()?.status() == StatusCode::OK).then_some(uri)
 }
 
 /// Whether s3s would refuse a header that the calls read themselves.

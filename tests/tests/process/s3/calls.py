@@ -9,6 +9,7 @@ import json
 import os
 import random
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from xml.etree import ElementTree
 
@@ -357,6 +358,25 @@ class ThreeNodes(OwnBuckets):
             self.assertEqual(follow("GET", path, headers=signed_v2("GET", path, {})).status, 200)
         headers = signed_v2("PUT", self.path, {"x-amz-content-sha256": hashlib.sha256(b"new").hexdigest()})
         self.assertEqual((follow("PUT", self.path, b"new", headers).status, self.read()), (200, b"new"))
+        typed = old.generate_presigned_url("get_object", {**self.at, "ResponseContentType": "a/b"})
+        self.assertEqual(follow("GET", typed).headers["Content-Type"], "a/b")
+        self.assertEqual(follow("GET", typed.replace("a%2Fb", "a%2Fc")).outcome, (403, "SignatureDoesNotMatch"))
+
+    def test_dates_of_version_2(self):
+        """s3cmd sends the first form. A new release of s3s once refused it."""
+
+        def get(dates, text, path=self.path):
+            signature = base64.b64encode(hmac.digest(KEY[1].encode(), f"GET\n\n\n{text}{self.path}".encode(), "sha1"))
+            return follow("GET", path, headers={**dates, "Authorization": f"AWS {KEY[0]}:{signature.decode()}"}).outcome
+
+        s3.put_object(**self.at, Body=b"1")
+        now, old = (time.strftime("%a, %d %b %Y %H:%M:%S +0000", time.gmtime(time.time() - age)) for age in [0, 1000])
+        self.assertEqual(get({"x-amz-date": now}, f"\nx-amz-date:{now}\n"), (200, ""))
+        self.assertEqual(get({"x-amz-date": now, "Host": f"{self.bucket}.s3.test"}, f"\nx-amz-date:{now}\n", "/a"), (200, ""))
+        self.assertEqual(get({"Date": now}, f"{now}\n"), (200, ""))
+        self.assertEqual(get({"Date": old}, f"{old}\n"), (403, "RequestTimeTooSkewed"))
+        self.assertEqual(get({"Date": now, "x-amz-date": old}, f"\nx-amz-date:{old}\n"), (403, "RequestTimeTooSkewed"))
+        self.assertEqual(get({"Date": now, "date": now}, "\n"), (403, "AccessDenied"))
 
     def test_ambiguous_requests_are_refused(self):
         """s3s once read each of these differently from the server's own checks, which then passed."""
@@ -366,6 +386,10 @@ class ThreeNodes(OwnBuckets):
         self.assertEqual(follow("POST", f"/{self.bucket}", headers=form).outcome, (400, "MalformedPOSTRequest"))
         url = client(signature="s3").generate_presigned_url("put_object", self.at)
         self.assertEqual(follow("PUT", url + "&tagging&tagging", b"<Tagging><TagSet/></Tagging>").outcome, (400, "InvalidArgument"))
+        tags = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
+        other = client(signature="s3").generate_presigned_url("put_object", {**self.at, "Key": "c"})
+        s3.put_object(Bucket=self.bucket, Key="c", Body=b"")
+        self.assertEqual((follow("PUT", other + "&x-id=PutObjectTagging", tags).status, self.read(Bucket=self.bucket, Key="c")), (200, tags))
         listing = client(signature="s3").generate_presigned_url("list_objects", {"Bucket": self.bucket})
         self.assertIn(b"<ListBucketResult", follow("GET", listing + "&versions?", headers={"Range": "x"}).body)
         hold = b"<LegalHold><Status>OFF</Status></LegalHold>"

@@ -59,6 +59,9 @@ fn s3cmd(servers: &Servers, directory: &Path) {
         "sync s3://cmd/ back/",
         "info s3://cmd",
         "info s3://cmd/large",
+        "--signature-v2 ls s3://cmd",
+        "--signature-v2 put tree/large s3://cmd/old",
+        "--signature-v2 del s3://cmd/old",
     ];
     run_lines(command, &lines);
     assert_same_tree(directory, "back");
