@@ -1,6 +1,6 @@
 //! Checks signatures of version 2, in a header or in a presigned URL. s3s gets such a request as a `Verified` one.
 //!
-//! The check of s3s refuses two common clients. s3cmd writes `x-amz-date` as a date of HTTP, with the zone `+0000`.
+//! The check of s3s refuses common clients. It takes no date of HTTP in `x-amz-date`, and not the zones of s3cmd and rclone.
 //! For a call about a bucket, boto3 sends the path `/bucket` and signs `/bucket/`.
 
 use std::time::SystemTime;
@@ -82,8 +82,9 @@ fn check_age(headers: &HeaderMap) -> S3Result {
     let name = if headers.contains_key("x-amz-date") { "x-amz-date" } else { "date" };
     let text =
         header(headers, name).filter(|_| headers.get_all(name).iter().count() == 1).unwrap_or_default();
-    let time = Timestamp::parse(TimestampFormat::HttpDate, &text.replace("+0000", "GMT"))
-        .map_err(|_| s3_error!(AccessDenied, "the request has no valid date"))?;
+    let time =
+        Timestamp::parse(TimestampFormat::HttpDate, &text.replace("+0000", "GMT").replace("UTC", "GMT"))
+            .map_err(|_| s3_error!(AccessDenied, "the request has no valid date"))?;
     let now = SystemTime::now();
     if (Timestamp::from(now - CLOCK_SKEW_MAX)..=Timestamp::from(now + CLOCK_SKEW_MAX)).contains(&time) {
         return Ok(());
