@@ -34,6 +34,8 @@ pub enum TransferError {
     NotUpgraded { what: &'static str },
     #[error("volume {volume}: {}", Code::BlocksLost.what())]
     BlocksLost { volume: String },
+    #[error("volume {volume}: the quota {prefix} is used up")]
+    QuotaFull { volume: String, prefix: String },
     /// The caller has cancelled the transfer.
     #[error("interrupted")]
     Interrupted,
@@ -113,6 +115,7 @@ impl TransferError {
             Self::System(_) => Code::Internal,
             Self::NotUpgraded { .. } => Code::UpgradeUnfinished,
             Self::BlocksLost { .. } => Code::BlocksLost,
+            Self::QuotaFull { .. } => Code::TenantFull,
             Self::Interrupted => Code::Interrupted,
             Self::Unfinished { cause, .. } | Self::ChainBroken { cause, .. } => cause.code(),
             Self::Backup(error) => error.code(),
@@ -137,6 +140,7 @@ impl TransferError {
             Self::Volume(error) => format!("volume {}", error.volume()),
             Self::Disk { volume, .. }
             | Self::BlocksLost { volume }
+            | Self::QuotaFull { volume, .. }
             | Self::Unfinished { volume, .. }
             | Self::ContentDiffers { volume, .. } => format!("volume {volume}"),
             Self::Backup(error) => error.object(),

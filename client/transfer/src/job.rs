@@ -133,6 +133,9 @@ impl<'a> Job<'a> {
         }
         // A volume that has filled the cluster would stop the writes of all others.
         let is_undone = matches!(cause.code(), Code::TaskEnded | Code::Interrupted | Code::StorageFull);
+        if cause.code() == Code::StorageFull {
+            cause = self.full_quota().await.unwrap_or(cause);
+        }
         let end = async {
             Ok::<_, TransferError>(match self.keeps_work.load(Ordering::Relaxed) && !is_undone {
                 true => self.client.interrupt_task(task.number).await?,
@@ -149,6 +152,14 @@ impl<'a> Job<'a> {
             Err(_) => Left::Unknown,
         };
         Err(self.failed(left, cause))
+    }
+
+    /// NBD has one error for a full pool and a full quota.
+    async fn full_quota(&self) -> Option<TransferError> {
+        let statuses = timeout(REPORT_WAIT, self.client.list_tenant_quotas()).await.ok()?.ok()?;
+        let mut quotas = statuses.into_iter().filter_map(|status| status.quota);
+        let full = quotas.find(|quota| quota.is_full && self.volume.starts_with(&quota.prefix))?;
+        Some(TransferError::QuotaFull { volume: self.volume.clone(), prefix: full.prefix })
     }
 
     fn failed(&self, left: Left, cause: TransferError) -> TransferError {

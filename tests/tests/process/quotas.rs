@@ -161,6 +161,17 @@ fn sizes_names_and_operations_are_limited_and_a_tenant_sees_only_its_quota() -> 
 }
 
 /// Copies share their data and take no time, so 915 MiB of 200 were used before the next count.
+/// It said that the pool was full, because NBD has one error for both.
+#[test]
+fn an_import_that_fills_its_quota_names_it() -> Result<()> {
+    let cluster = Cluster::start_small(3)?;
+    let image = cluster.directory().join("image.raw");
+    fs::write(&image, vec![1; 96 * MIB as usize])?;
+    cluster.run("quota set web- --used 4MiB")?;
+    let import = cluster.cli(&["volume", "import", "web-vm", &image.to_string_lossy(), "--format", "raw"])?;
+    import.refused_with(&[Code::TenantFull], &["quota web-", "deleted again"])
+}
+
 #[test]
 fn copies_of_an_object_stop_at_the_quota() -> Result<()> {
     let cluster =
