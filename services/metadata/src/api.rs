@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status, Streaming};
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::files_state::Client;
 use xsan_meta_core::proto::{
-    Configure, Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule, Seen, Value,
-    Versioning,
+    Condition, Configure, Delete, Deletion, DescribeFiles, Entry, GetBucket, List, LookUp, Refusal, Rule,
+    Seen, Value, Versioning,
 };
 use xsan_meta_gateway::{Gateway, Reader};
 use xsan_protocol::error::Code;
@@ -166,12 +166,22 @@ impl Api {
 
     async fn delete(&self, request: proto::DeleteObjectRequest) -> Result<ObjectInfo, Refusal> {
         let (object, key) = (object(&request.bucket, &request.key), request.key);
-        let rule = Rule { seen: seen(&object, &request.seen)?, request: request.request, ..Rule::default() };
+        // A missing key must get no delete marker, and a deleted one no second one. Only a marker has an empty ETag.
+        let condition = Some(Condition { if_none_match: vec![String::new()], ..Condition::default() });
+        let rule = Rule {
+            seen: seen(&object, &request.seen)?,
+            request: request.request,
+            condition,
+            ..Rule::default()
+        };
         let deletions = vec![Deletion { key: key.clone(), version: None, rule: Some(rule) }];
         let mut deleted = self.gateway.bucket(&request.bucket).await?.call(Delete { deletions }).await?;
         let outcome = deleted.outcomes.pop().unwrap_or_default();
         let entry = outcome.entry.unwrap_or_default();
         match (outcome.refusal, outcome.removed) {
+            (Some(refusal), _) if refusal.reason() == Code::ConditionFailed => {
+                Err(Refusal::new(Code::ObjectNotFound, object))
+            }
             (Some(refusal), _) => Err(refusal),
             (None, Some(_)) => Ok(info(key, &entry, None)),
             (None, None) if entry.siblings.is_empty() => Err(Refusal::new(Code::ObjectNotFound, object)),

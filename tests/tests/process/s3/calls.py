@@ -22,6 +22,7 @@ from common import (
     UNSIGNED_CHUNKS,
     OwnBuckets,
     begin,
+    cli,
     client,
     connect,
     crc32,
@@ -362,6 +363,13 @@ class ThreeNodes(OwnBuckets):
         self.assertEqual(follow("GET", typed).headers["Content-Type"], "a/b")
         self.assertEqual(follow("GET", typed.replace("a%2Fb", "a%2Fc")).outcome, (403, "SignatureDoesNotMatch"))
 
+    def test_the_cli_adds_no_delete_marker_to_a_missing_key(self):
+        s3.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration={"Status": "Enabled"})
+        s3.put_object(**self.at, Body=b"")
+        changes = [cli("object", "delete", f"{self.bucket}/{key}", "--if-present")["changed"] for key in "aab"]
+        self.assertEqual(changes, [True, False, False])
+        self.assertEqual([one["Key"] for one in s3.list_object_versions(Bucket=self.bucket)["DeleteMarkers"]], ["a"])
+
     def test_dates_of_version_2(self):
         """s3cmd sends the first form. A new release of s3s once refused it."""
 
@@ -373,7 +381,8 @@ class ThreeNodes(OwnBuckets):
         now, old = (time.strftime("%a, %d %b %Y %H:%M:%S +0000", time.gmtime(time.time() - age)) for age in [0, 1000])
         self.assertEqual(get({"x-amz-date": now}, f"\nx-amz-date:{now}\n"), (200, ""))
         self.assertEqual(get({"x-amz-date": now, "Host": f"{self.bucket}.s3.test"}, f"\nx-amz-date:{now}\n", "/a"), (200, ""))
-        self.assertEqual(get({"Date": now}, f"{now}\n"), (200, ""))
+        for date in [now, now.replace("+0000", "UTC")]:
+            self.assertEqual(get({"Date": date}, f"{date}\n"), (200, ""))
         self.assertEqual(get({"Date": old}, f"{old}\n"), (403, "RequestTimeTooSkewed"))
         self.assertEqual(get({"Date": now, "x-amz-date": old}, f"\nx-amz-date:{old}\n"), (403, "RequestTimeTooSkewed"))
         self.assertEqual(get({"Date": now, "date": now}, "\n"), (403, "AccessDenied"))
