@@ -356,7 +356,7 @@ pub fn open_volumes(plan: &NodePlan) -> String {
 pub fn stop(plan: &NodePlan) -> String {
     let verdict = match (&plan.refusal, plan.groups_at_risk) {
         (Some(detail), _) => {
-            let remedy = "follow xsan-cli health, or give the volumes more replicas if it has no finding";
+            let remedy = "end the maintenance of other nodes and follow xsan-cli health, or give the volumes more replicas if it has no finding";
             return format!("error {}: {}; {remedy}", detail.code, detail.message);
         }
         (None, 0) => String::new(),
