@@ -39,6 +39,11 @@ impl ObjectClient {
     pub fn file_system(&self, name: &str) -> FileSystem {
         FileSystem { client: self.clone(), name: name.to_owned(), identity: Arc::default() }
     }
+
+    /// Like [`ObjectClient::file_system`], but its calls about files never reach a later one with the same name.
+    pub fn file_system_of(&self, status: &ObjectStoreStatus) -> FileSystem {
+        FileSystem { identity: Arc::new(status.id().into()), ..self.file_system(&status.name) }
+    }
 }
 
 impl FileSystem {
@@ -61,6 +66,20 @@ impl FileSystem {
             return self.once_unmounted(force, || control.delete_file_snapshot(&self.name, force)).await;
         }
         let store = control.get_file_system(&self.name).await?.id();
+        self.once_unmounted(force, || control.delete_file_system(store, force)).await
+    }
+
+    /// Like [`FileSystem::delete`], for a handle of [`ObjectClient::file_system_of`].
+    ///
+    /// # Errors
+    /// Also 370 `FileSystemNotFound`: it was deleted or rolled back meanwhile.
+    pub async fn delete_unless_replaced(&self, force: bool) -> Result<(), ClientError> {
+        let control = &self.client.gateways.control;
+        let store = control.get_file_system(&self.name).await?.id();
+        if self.identity.get() != Some(&store) {
+            let (object, reason) = (format!("file system {}", self.name), "another one has its name");
+            return Err(ClientError::refused(Code::FileSystemNotFound, object, reason));
+        }
         self.once_unmounted(force, || control.delete_file_system(store, force)).await
     }
 

@@ -11,8 +11,11 @@ use crate::proto::{
 pub const GATEWAY_OWNER: &str = "xsan-meta";
 /// Begins the name of the first file or object of a restore, which removes it at its end.
 ///
-/// Alone, it marks the time from the creation of the file system or bucket until that name exists.
+/// Alone, it marks the time from the creation of a file system until that name exists.
 pub const RESTORE_MARK: &str = "XSAN-RESTORE-INCOMPLETE";
+/// The content of that object.
+pub const BUCKET_MARK_TEXT: &str =
+    "xsan-cli backup restore has not completed this bucket. If it has ended, repeat it.\n";
 
 /// Splits the name of a hidden volume into the kind of its store and the rest.
 fn split_internal(volume: &str) -> Option<(StoreKind, &str)> {

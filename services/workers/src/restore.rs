@@ -11,7 +11,6 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 use xsan_protocol::error::Code;
-use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::grpc::Answer;
 use xsan_protocol::health::advise;
 use xsan_protocol::proto::backups_server::Backups;
@@ -71,10 +70,6 @@ fn describe(error: &TransferError, plan: &BackupPlan) -> String {
         }
         (TransferError::Backup(BackupError::PolicyNamesBucket { .. }), _) => {
             "restore it under its own name, or without its rules".to_owned()
-        }
-        (TransferError::Backup(BackupError::BucketIncomplete { mark, .. }), _) if mark == RESTORE_MARK => {
-            "wait for it; if Events shows that its node has stopped, delete the empty bucket and restore again"
-                .to_owned()
         }
         (TransferError::Backup(BackupError::BucketIncomplete { mark, .. }), _) => {
             format!(

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 
 use xsan_protocol::error::Code;
-use xsan_protocol::files::RESTORE_MARK;
 use xsan_transfer::backup::{BackupError, Damage, RepositoryError};
 use xsan_transfer::diff::Difference;
 use xsan_transfer::image::{ImageError, ZIP_PASSWORD};
@@ -60,11 +59,8 @@ fn of_backup(error: &BackupError) -> Cow<'static, str> {
         BackupError::VolumeExists { .. } => "give the new volume another name with --name".into(),
         BackupError::InTheWay { .. } => "restore a copy under another name with --name; or remove that first".into(),
         BackupError::Guest { .. } => "follow the message, then repeat the command".into(),
-        BackupError::BucketIncomplete { name, mark } if mark == RESTORE_MARK => {
-            format!("wait for it; else delete the empty bucket with xsan-cli bucket delete {name}, and restore again").into()
-        }
         BackupError::BucketIncomplete { mark, .. } => {
-            format!("repeat the restore that the object {mark} names; or choose another --name; or delete that object to keep the bucket as it is").into()
+            format!("repeat the restore that the mark {mark} names, or delete the object with that key to keep the bucket as it is; any other restore needs another --name").into()
         }
         BackupError::KeysWritten { .. } => "for their saved values, restore the point under another name".into(),
         BackupError::PolicyNamesBucket { .. } => "leave out --name, or --with-rules".into(),

@@ -10,7 +10,6 @@ mod save;
 
 use prost::Message;
 use xsan_client::Bucket;
-use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::proto::{SavedBucket, SavedValue};
 
 pub use restore::{check, restore};
@@ -47,8 +46,8 @@ impl TreeEntry for Entry {
 
 /// Returns the key that shows a restore that has not ended.
 async fn find_mark(bucket: &Bucket) -> Result<Option<String>, TransferError> {
-    let key = bucket.saved().await?.restore_key;
-    let is_marked = key == RESTORE_MARK || !key.is_empty() && has(bucket, &key).await?;
+    let SavedBucket { restore_key: key, awaits_mark, .. } = bucket.saved().await?;
+    let is_marked = awaits_mark || !key.is_empty() && has(bucket, &key).await?;
     Ok(is_marked.then_some(key))
 }
 

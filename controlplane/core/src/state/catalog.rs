@@ -24,6 +24,9 @@ use super::stores::NewStore;
 use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
 
+/// A mark has the name of a bucket, the id of a point, and a few words.
+const RESTORE_MARK_BYTES_MAX: usize = 255;
+
 impl ClusterState {
     /// The object stores, buckets and keys.
     pub fn catalog(&self) -> &Catalog {
@@ -61,6 +64,11 @@ impl ClusterState {
             });
         }
         proto::Conflicts::try_from(new.conflicts).map_err(|_| CommandError::Field { field: "conflicts" })?;
+        let restore_mark =
+            if self.feature_level() >= FeatureLevel::RESTORE_MARKS { new.restore_mark.as_str() } else { "" };
+        if restore_mark.len() > RESTORE_MARK_BYTES_MAX {
+            return Err(CommandError::Field { field: "restore_mark" }.into());
+        }
         let index = match self.catalog.buckets.binary_search_by(|bucket| bucket.name.cmp(&name)) {
             Ok(index) if self.catalog.buckets[index].request == add.request => return Ok(Reply::Done),
             Ok(_) => return Err(StateError::CatalogExists { what: "bucket", name }),
@@ -78,7 +86,7 @@ impl ClusterState {
             created_unix_ms: add.created_unix_ms,
             creator: new.creator.clone(),
             request: add.request,
-            is_restored: new.is_restored && self.feature_level() >= FeatureLevel::RESTORE_MARKS,
+            restore_mark: restore_mark.to_owned(),
         };
         self.change_catalog(touched).buckets.insert(index, bucket);
         Ok(Reply::Done)

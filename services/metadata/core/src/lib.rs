@@ -25,6 +25,7 @@ mod vector;
 
 pub use call::Call;
 pub use error::Fault;
+pub use objects::RESTORE;
 pub use objects::expiry::expires_unix_ms;
 pub use service::{Action, Now, Service};
 pub use sessions::Ending;

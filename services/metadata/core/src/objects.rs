@@ -25,6 +25,26 @@ use crate::proto::request::Body as Asked;
 use crate::proto::{BucketName, BucketRecord, BucketState, Configure, Counts, Done, Refusal, Versioning};
 use crate::tables::Transaction;
 
+/// The document with the key of the mark of a restore. Clients could put such an object themselves.
+///
+/// It is missing until the restore has put its mark, and empty once the restore has ended.
+pub const RESTORE: &str = "restore";
+
+impl BucketRecord {
+    /// Refuses a run of a restore that another run has overtaken. Clients may have deleted its values since.
+    ///
+    /// # Errors
+    /// 4 `AlreadyExists`.
+    pub fn check_restore_runs(&self, object: impl FnOnce() -> String) -> Result<(), Refusal> {
+        match self.documents.get(RESTORE).is_some_and(|key| key.is_empty()) {
+            true => {
+                Err(Refusal::because(Code::AlreadyExists, object(), "another run has completed its restore"))
+            }
+            false => Ok(()),
+        }
+    }
+}
+
 /// The sender of a request, and its time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Origin {

@@ -3,29 +3,29 @@
 //! A mark is a document of its bucket, whose text is its time. `put` stores the data of a restored value.
 
 use futures::{StreamExt, TryStreamExt, stream};
+use md5::{Digest, Md5};
 use prost::Message;
 use tonic::codegen::BoxStream;
+use xsan_meta_core::RESTORE;
 use xsan_meta_core::limits::PAGE_ITEMS_MAX;
 use xsan_meta_core::proto::list::Kind;
 use xsan_meta_core::proto::{
-    BucketRecord, Configure, Counts, Delete, Deletion, Entry, GetBucket, GetPart, List, LookUp, Part, Parts,
-    Refusal, Rule, Seen, Value,
+    Attributes, BucketRecord, Condition, Configure, Delete, Deletion, Entry, GetBucket, GetPart, List,
+    LookUp, Part, Parts, Refusal, Rule, Seen, Value,
 };
 use xsan_meta_gateway::{Bucket, Gateway, Reader};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::limits::NAME_BYTES_MAX;
+use xsan_protocol::objects::BUCKET_MARK_TEXT;
 use xsan_protocol::proto::{
     self, BackupMark, Conflicts, GetObjectReply, RestoredValue, SavedValue, ValueCursor,
 };
 use xsan_s3::{publicity, restore};
 
-use super::{info, object, replies};
+use super::{info, object, put, replies};
 
 const MARK_START: &str = "backup-";
-/// The document that names the object of an unfinished restore. Clients could put such an object themselves.
-const RESTORE: &str = "restore";
 const MARKS_MAX: usize = 256;
 /// Calls for the parts of a value in flight.
 const CALLS_MAX: usize = 16;
@@ -36,6 +36,21 @@ async fn open(gateway: &Gateway, name: &str) -> Result<Bucket, Refusal> {
         true => Ok(bucket),
         false => Err(Refusal::new(Code::UpgradeUnfinished, format!("bucket {name}"))),
     }
+}
+
+/// Opens the bucket that a restore fills, and no later one with its name. Clients of 0.4.0 give the id 0.
+pub async fn open_restored(gateway: &Gateway, name: &str, id: u64) -> Result<Bucket, Refusal> {
+    let is_meant = |bucket: &Bucket| [0, bucket.record.id].contains(&id);
+    let mut bucket = open(gateway, name).await?;
+    if !is_meant(&bucket) {
+        // The client may know a newer catalog than this node.
+        gateway.catalog().await?;
+        bucket = open(gateway, name).await?;
+    }
+    let reason = "it was deleted during its restore, and another bucket has its name";
+    Some(bucket)
+        .filter(is_meant)
+        .ok_or_else(|| Refusal::because(Code::BucketNotFound, format!("bucket {name}"), reason))
 }
 
 fn decode<T: Message + Default>(object: &str, bytes: &[u8]) -> Result<T, Refusal> {
@@ -56,14 +71,13 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
         });
     let mut marks = Vec::from_iter(marks);
     marks.sort_by(|a, b| (a.created_unix_ms, &a.name).cmp(&(b.created_unix_ms, &b.name)));
+    let awaited = awaited_mark(&bucket, &record);
     let noted = record.documents.remove(RESTORE).unwrap_or_default();
-    let restore_key = match awaits_mark(&bucket, &counts) {
-        true => RESTORE_MARK.to_owned(),
-        false => String::from_utf8_lossy(&noted).into_owned(),
-    };
+    let restore_key = awaited.map_or_else(|| String::from_utf8_lossy(&noted).into_owned(), str::to_owned);
     Ok(proto::SavedBucket {
         marks,
         restore_key,
+        awaits_mark: awaited.is_some(),
         rules: restore::rules(&record),
         counters: vec![counts.counters.values().sum(), counts.values, counts.earlier_values],
         has_access_policy: publicity::has_policy(&record),
@@ -75,19 +89,17 @@ pub async fn save(gateway: &Gateway, name: &str) -> Result<proto::SavedBucket, R
     })
 }
 
-/// Whether a restore has created the bucket, and has not put its first object.
-fn awaits_mark(bucket: &Bucket, counts: &Counts) -> bool {
-    bucket.record.is_restored && counts.counters.is_empty()
+/// The mark of the restore that has created a bucket, until that restore has put its object.
+fn awaited_mark<'a>(bucket: &'a Bucket, record: &BucketRecord) -> Option<&'a str> {
+    let mark = bucket.record.restore_mark.as_str();
+    (!mark.is_empty() && !record.documents.contains_key(RESTORE)).then_some(mark)
 }
 
 /// Returns the key that shows a restore that has not ended. An operator accepts the bucket by deleting it.
 pub async fn find_mark(bucket: &Bucket, record: &BucketRecord) -> Result<Option<String>, Refusal> {
-    if bucket.record.is_restored
-        && awaits_mark(bucket, &bucket.call(GetBucket {}).await?.counts.unwrap_or_default())
-    {
-        return Ok(Some(RESTORE_MARK.to_owned()));
-    }
-    let Some(key) = record.documents.get(RESTORE) else { return Ok(None) };
+    let Some(key) = record.documents.get(RESTORE).filter(|key| !key.is_empty()) else {
+        return Ok(awaited_mark(bucket, record).map(str::to_owned));
+    };
     let prefix = String::from_utf8_lossy(key).into_owned();
     let page = bucket.call(List { prefix: prefix.clone(), limit: 1, ..List::default() }).await?;
     Ok(page.items.into_iter().map(|item| item.key).find(|key| *key == prefix))
@@ -244,16 +256,42 @@ pub async fn delete(bucket: &Bucket, key: String, version: Option<u64>, rule: Ru
     deleted.outcomes.pop().and_then(|outcome| outcome.refusal).map_or(Ok(()), Err)
 }
 
+/// Shows the clients of a bucket that it is incomplete. Another run may have been faster.
+async fn put_mark(bucket: &Bucket, key: &str) -> Result<(), Refusal> {
+    let mut writer = bucket.writer(Some(BUCKET_MARK_TEXT.len() as u64));
+    writer.push(BUCKET_MARK_TEXT.into()).await?;
+    let mut content = writer.finish().await?;
+    content.etag = put::hex(&Md5::digest(BUCKET_MARK_TEXT));
+    let condition = Some(Condition { if_none_match: vec!["*".to_owned()], ..Condition::default() });
+    match bucket
+        .put(key.to_owned(), Attributes::default(), Rule { condition, ..Rule::default() }, content)
+        .await
+    {
+        Err(refusal) if refusal.reason() != Code::ConditionFailed => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
 pub async fn restore_settings(
     gateway: &Gateway,
     request: &proto::RestoreBucketRequest,
 ) -> Result<(), Refusal> {
-    let proto::RestoreBucketRequest { name, record, with_rules, key, is_last } = request;
-    let (bucket, saved): (_, BucketRecord) =
-        (open(gateway, name).await?, decode(&format!("bucket {name}"), record)?);
-    let note = |text| bucket.call(Configure { document: RESTORE.to_owned(), text, ..Configure::default() });
+    let proto::RestoreBucketRequest { name, record, with_rules, key, is_last, bucket_id } = request;
+    let (bucket, object) = (open_restored(gateway, name, *bucket_id).await?, format!("bucket {name}"));
+    let (saved, present): (BucketRecord, _) = (decode(&object, record)?, bucket.settings().await?);
+    if let Err(ended) = present.check_restore_runs(|| object) {
+        // The last call may be a repetition.
+        return if *is_last { Ok(()) } else { Err(ended) };
+    }
+    let note = |key: &str| {
+        let (document, text) = (RESTORE.to_owned(), Some(key.to_owned().into()));
+        bucket.call(Configure { document, text, ..Configure::default() })
+    };
     if !is_last {
-        note(Some(key.clone().into())).await?;
+        if awaited_mark(&bucket, &present).is_some() {
+            put_mark(&bucket, key).await?;
+        }
+        note(key).await?;
         return bucket.call(restore::preparation(&saved, *with_rules)).await.map(drop);
     }
     for change in restore::completion(name, saved, *with_rules) {
@@ -261,5 +299,5 @@ pub async fn restore_settings(
     }
     // It was put before the bucket had versions.
     delete(&bucket, key.clone(), Some(0), Rule::default()).await?;
-    note(None).await.map(drop)
+    note("").await.map(drop)
 }

@@ -91,7 +91,11 @@ pub async fn run(
             (value.id, restored.previous_id, value.modified_unix_ms, value.is_null);
         rule.restored = Some(Restored { id, previous_id, unix_ms, is_null });
     }
-    let mut put = Put::new(gateway.bucket(&head.bucket).await?, head, saved);
+    let bucket = match head.restored.as_ref().filter(|_| is_restore) {
+        Some(restored) => backup::open_restored(gateway, &head.bucket, restored.bucket_id).await?,
+        None => gateway.bucket(&head.bucket).await?,
+    };
+    let mut put = Put::new(bucket, head, saved);
     loop {
         match next().await {
             Some(Body::Data(data))
@@ -119,7 +123,7 @@ pub async fn run(
     Ok(info(put.key.clone(), &stored.entry.unwrap_or_default(), stored.value.as_ref()))
 }
 
-fn hex(digest: &[u8]) -> String {
+pub(super) fn hex(digest: &[u8]) -> String {
     hex_simd::encode_to_string(digest, hex_simd::AsciiCase::Lower)
 }
 

@@ -3,6 +3,7 @@
 //! Invariants
 //! - The bucket has a mark from its creation until it is complete. Before feature level 7, it gets it a moment later.
 //! - No value that a client has written meanwhile is deleted or covered.
+//! - A run changes no later bucket with the same name, and none that another run has completed.
 //! - The service takes each saved value once, in its order. So restores of one point may overlap.
 
 use std::sync::OnceLock;
@@ -12,7 +13,10 @@ use xsan_client::{Bucket, ControlClient, ObjectClient, PutOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::files::RESTORE_MARK;
-use xsan_protocol::proto::{CreateBucketRequest, RestoreBucketRequest, RestoredValue, SavedBucket};
+use xsan_protocol::objects::BUCKET_MARK_TEXT;
+use xsan_protocol::proto::{
+    BucketStatus, CreateBucketRequest, RestoreBucketRequest, RestoredValue, SavedBucket,
+};
 
 use super::{Entry, find_mark, has, values_of};
 use crate::backup::chunks::{Content, Parts, SMALL_IN_FLIGHT, for_each};
@@ -22,9 +26,6 @@ use crate::backup::source;
 use crate::error::backup::{BackupError, Damage};
 use crate::error::{About, TransferError};
 use crate::monitor::{Monitor, Stage};
-
-const MARK_TEXT: &str =
-    "xsan-cli backup restore has not completed this bucket. If it has ended, repeat it.\n";
 
 pub async fn restore(
     client: &ControlClient,
@@ -42,27 +43,24 @@ pub async fn restore(
     };
     check_name(point, saved, &name, with_rules)?;
     let (bucket, mut cancellations) = (ObjectClient::new(client).bucket(&name), monitor.cancellations()?);
-    (request.conflicts, request.is_restored) = (*conflicts, true);
-    let (mark, continues) = find_begun(client, &bucket, point, with_rules).await?;
-    if !continues {
-        client.create_bucket(request).await.about("bucket", &name)?;
-        // Without the object that names its point, no restore could continue it.
-        if let Err(cause) = put_mark(&bucket, &mark).await {
-            if let Err(kept) = bucket.delete_bucket().await {
-                monitor.warn(format_args!("bucket {name} is incomplete; delete it: {kept}"));
-            }
-            return Err(cause);
-        }
-    }
+    let (mark, begun) = find_begun(client, &bucket, point, with_rules).await?;
+    (request.conflicts, request.restore_mark) = (*conflicts, mark.clone());
+    let bucket_id = match begun {
+        Some(id) => id,
+        None => create(client, monitor, &bucket, request).await?,
+    };
     let settings = |is_last| RestoreBucketRequest {
         name: String::new(),
         record: saved.record.clone(),
         with_rules,
         key: mark.clone(),
         is_last,
+        bucket_id,
     };
     let (done_bytes, spared, damage) = Default::default();
-    let mut filler = Filler { monitor, bucket, parts, with_rules, continues, done_bytes, spared, damage };
+    let continues = begun.is_some();
+    let mut filler =
+        Filler { monitor, bucket, bucket_id, parts, with_rules, continues, done_bytes, spared, damage };
     let work = async {
         filler.bucket.restore_settings(settings(false)).await?;
         filler.fill(entries).await?;
@@ -81,6 +79,7 @@ pub async fn restore(
         return Err(damage);
     }
     match &filled {
+        Err(cause) if matches!(cause.code(), Code::BucketNotFound | Code::AlreadyExists) => {}
         Err(_) => monitor
             .warn(format_args!("bucket {name} is incomplete; restore {} again to continue", point.name())),
         Ok(()) if !with_rules && !saved.rules.is_empty() => {
@@ -97,10 +96,33 @@ pub async fn restore(
     }
 }
 
-/// The service learns the key first, so that it knows each mark that clients see.
-async fn put_mark(bucket: &Bucket, mark: &str) -> Result<(), TransferError> {
-    bucket.restore_settings(RestoreBucketRequest { key: mark.to_owned(), ..Default::default() }).await?;
-    Ok(bucket.put(mark, MARK_TEXT, &PutOptions::default()).await.map(drop)?)
+/// Creates the bucket with the object of its mark, and returns its id.
+async fn create(
+    client: &ControlClient,
+    monitor: &Monitor,
+    bucket: &Bucket,
+    request: CreateBucketRequest,
+) -> Result<u64, TransferError> {
+    let (name, key) = (bucket.name(), request.restore_mark.clone());
+    let created = client.create_bucket(request).await.about("bucket", name)?.bucket.unwrap_or_default();
+    let marked = async {
+        let first = RestoreBucketRequest { key: key.clone(), bucket_id: created.id, ..Default::default() };
+        bucket.restore_settings(first).await?;
+        // From feature level 7 on, that call has put the object.
+        if created.restore_mark.is_empty() {
+            bucket.put(&key, BUCKET_MARK_TEXT, &PutOptions::default()).await?;
+        }
+        Ok::<_, TransferError>(created.id)
+    };
+    let marked = marked.await;
+    let is_own = |status: BucketStatus| status.bucket.is_some_and(|present| present.id == created.id);
+    if marked.as_ref().is_err_and(|cause| cause.code() != Code::AlreadyExists)
+        && client.get_bucket(name).await.is_ok_and(is_own)
+        && let Err(kept) = bucket.delete_bucket().await
+    {
+        monitor.warn(format_args!("bucket {name} is incomplete; delete it: {kept}"));
+    }
+    marked
 }
 
 fn check_name(point: &Point, saved: &SavedBucket, name: &str, with_rules: bool) -> Result<(), TransferError> {
@@ -126,31 +148,32 @@ pub async fn check(
         let saved = entries.first().and_then(|first| first.settings.as_deref());
         saved.map_or(Ok(()), |saved| check_name(point, saved, name, with_rules))?;
     }
-    Ok(find_begun(client, &ObjectClient::new(client).bucket(name), point, with_rules).await?.1)
+    Ok(find_begun(client, &ObjectClient::new(client).bucket(name), point, with_rules).await?.1.is_some())
 }
 
-/// Returns the mark of a restore, and whether the bucket exists with it. It refuses any other bucket of that name.
+/// Returns the mark of a restore, and the id of the bucket if that exists with it. It refuses any other bucket of that name.
 async fn find_begun(
     client: &ControlClient,
     bucket: &Bucket,
     point: &Point,
     with_rules: bool,
-) -> Result<(String, bool), TransferError> {
+) -> Result<(String, Option<u64>), TransferError> {
     let (name, rules) = (bucket.name().to_owned(), if with_rules { "-with-rules" } else { "" });
     // The points of one backup share their id.
     let source = source::bucket(&point.volume).unwrap_or_default();
     let own = format!("{RESTORE_MARK}-{source}@{}{rules}", point.id);
-    match client.get_bucket(&name).await {
-        Err(error) if error.code() == Code::BucketNotFound => return Ok((own, false)),
-        found => drop(found.about("bucket", &name)?),
-    }
+    let id = match client.get_bucket(&name).await {
+        Err(error) if error.code() == Code::BucketNotFound => return Ok((own, None)),
+        found => found.about("bucket", &name)?.bucket.unwrap_or_default().id,
+    };
+    let present = find_mark(bucket).await?;
     // Up to release 0.4.0, a mark has only the id.
     for mark in [own, format!("{RESTORE_MARK}-{}{rules}", point.id)] {
-        if has(bucket, &mark).await? {
-            return Ok((mark, true));
+        if present.as_ref() == Some(&mark) || has(bucket, &mark).await? {
+            return Ok((mark, Some(id)));
         }
     }
-    Err(match find_mark(bucket).await? {
+    Err(match present {
         Some(mark) => BackupError::BucketIncomplete { name, mark }.into(),
         None => BackupError::BucketExists { name }.into(),
     })
@@ -159,6 +182,7 @@ async fn find_begun(
 struct Filler<'a> {
     monitor: &'a Monitor,
     bucket: Bucket,
+    bucket_id: u64,
     parts: Parts,
     with_rules: bool,
     continues: bool,
@@ -201,7 +225,13 @@ impl Filler<'_> {
             } else {
                 let previous_id = index.checked_sub(1).map_or(0, |previous| entries[previous].value.id);
                 let (record, layout) = (entry.value.record.clone(), entry.layout.clone());
-                let restored = RestoredValue { record, layout, with_rules: self.with_rules, previous_id };
+                let restored = RestoredValue {
+                    record,
+                    layout,
+                    with_rules: self.with_rules,
+                    previous_id,
+                    bucket_id: self.bucket_id,
+                };
                 let mut content = Content::new(&self.parts, entry);
                 let stored = self.bucket.restore_value(&entry.value, restored, &mut content).await;
                 match content.outcome(stored) {

@@ -1,7 +1,9 @@
 //! Makes a new file system from a point.
 //!
-//! Invariant: its root has a mark from its creation until it is complete. Before feature level 7, it gets it a moment later.
-//! A failure deletes the file system again; a kill does not.
+//! Invariants
+//! - Its root has a mark from its creation until it is complete. Before feature level 7, it gets it a moment later.
+//! - A failure deletes it again, unless an operator has removed the mark. A kill does not.
+//! - A restore neither changes nor deletes a later file system with the same name.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_client::{ControlClient, Exact, FileChange, FileSystem, ObjectClient, PutFileOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::files::{FileKind, RESTORE_MARK};
-use xsan_protocol::proto::{CreateFileSystemRequest, NewFile};
+use xsan_protocol::health::Check;
+use xsan_protocol::proto::{CreateFileSystemRequest, Finding, NewFile};
 
 use super::{Entry, check_complete};
 use crate::backup::chunks::{Chunk, Content, Parts, SMALL_IN_FLIGHT, for_each};
@@ -56,14 +59,21 @@ pub async fn restore(
     let (policy, is_restored) = (policy.to_owned(), true);
     let request =
         CreateFileSystemRequest { name: name.to_owned(), policy, is_restored, ..Default::default() };
-    match client.create_file_system_with(request).await {
+    let created = match client.create_file_system_with(request).await {
         Err(error) if error.code() == Code::AlreadyExists => return Err(refuse_present(client, name).await),
-        created => drop(created.about("file system", name)?),
-    }
-    let filler =
-        Filler { files: ObjectClient::new(client).file_system(name), parts, done_bytes: Arc::default() };
+        created => created.about("file system", name)?,
+    };
+    let files = ObjectClient::new(client).file_system_of(&created);
     let mark =
         format!("/{RESTORE_MARK}-{}@{}", source::file_system(&point.volume).unwrap_or_default(), point.id);
+    let put_mark = async { Ok(files.put(&mark, MARK_TEXT, &PutFileOptions::default()).await?) };
+    if let Err(cause) = cancellations.unless_cancelled(put_mark).await {
+        warn_of_findings(client, monitor, &created.describe()).await;
+        // Its service may be unable to start, and so to say that it has no mounts.
+        report_deletion(monitor, name, files.delete_unless_replaced(true).await.about("file system", name));
+        return Err(cause);
+    }
+    let filler = Filler { files, parts, done_bytes: Arc::default() };
     let work = monitor.meter(Stage::Restore).during(
         &filler.done_bytes,
         point.size_bytes,
@@ -71,12 +81,35 @@ pub async fn restore(
     );
     let filled = cancellations.unless_cancelled(work).await;
     if filled.is_err() {
-        match filler.files.delete(false).await {
-            Ok(()) => monitor.note(format_args!("the new file system {name} was deleted again")),
-            Err(cause) => monitor.warn(format_args!("file system {name} is incomplete; delete it: {cause}")),
-        }
+        let deletion = async {
+            filler.files.link_info(&mark).await?;
+            filler.files.delete_unless_replaced(false).await.about("file system", name)
+        };
+        report_deletion(monitor, name, deletion.await);
     }
     filled
+}
+
+/// Shows why a new file system does not answer. These findings end with its deletion.
+async fn warn_of_findings(client: &ControlClient, monitor: &Monitor, object: &str) {
+    let findings = client.cluster_status().await.map(|status| status.findings).unwrap_or_default();
+    let is_cause = |one: &&Finding| one.object == object && one.code == Check::ServiceAbsent.code();
+    for finding in findings.iter().filter(is_cause) {
+        monitor.warn(format_args!("{object}: {}", finding.message));
+    }
+}
+
+fn report_deletion(monitor: &Monitor, name: &str, deletion: Result<(), TransferError>) {
+    match deletion {
+        Ok(()) => monitor.note(format_args!("the new file system {name} was deleted again")),
+        Err(cause) if cause.code() == Code::FileSystemNotFound => {}
+        Err(cause) if cause.code() == Code::PathNotFound => {
+            monitor.note(format_args!("file system {name} stays, because it no longer has its mark"));
+        }
+        Err(cause) => monitor.warn(format_args!(
+            "the new file system {name} stays incomplete; delete it if health reports it: {cause}"
+        )),
+    }
 }
 
 /// Why a file system that exists cannot be restored.
@@ -105,7 +138,6 @@ struct Filler {
 impl Filler {
     async fn fill<'a>(&self, entries: &'a [Entry], mark: &str) -> Result<(), TransferError> {
         let files = &self.files;
-        files.put(mark, MARK_TEXT, &PutFileOptions::default()).await?;
         // The saved files may have the name of the first mark.
         match files.remove(format!("/{RESTORE_MARK}")).await {
             Err(error) if error.code() == Code::PathNotFound => {}

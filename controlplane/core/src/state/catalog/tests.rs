@@ -43,14 +43,14 @@ fn the_catalog_names_restores_only_after_the_upgrade() {
         let mut state = sample::at_level(&sample::state(3, 3), level);
         for mut command in [sample::add_bucket("aaa", "", ""), sample::add_file_system("home", "")] {
             match &mut command {
-                Command::AddBucket(add) => add.bucket.as_mut().unwrap().is_restored = true,
+                Command::AddBucket(add) => add.bucket.as_mut().unwrap().restore_mark = "mark".into(),
                 Command::AddFileSystem(add) => add.file_system.as_mut().unwrap().is_restored = true,
                 _ => unreachable!(),
             }
             assert_eq!(code(&mut state, command), None);
         }
         let (bucket, files) = (state.catalog.bucket("aaa"), state.catalog.file_system("home"));
-        assert_eq!([bucket.unwrap().is_restored, files.unwrap().is_restored], [is_named; 2]);
+        assert_eq!([bucket.unwrap().restore_mark == "mark", files.unwrap().is_restored], [is_named; 2]);
     }
 }
 

@@ -174,8 +174,9 @@ impl Bucket<'_> {
 
     /// Lets a restore add each saved value once, and never above one of a client, however many restores run.
     fn check_order(&self, key: &str, latest: Option<&Value>, rule: &Rule) -> Result<(), Stop> {
-        let expected = rule.restored.map(|saved| Some(saved.previous_id).filter(|id| *id != 0));
-        match expected.is_none_or(|expected| expected == latest.map(|latest| latest.restored_id)) {
+        let Some(saved) = rule.restored else { return Ok(()) };
+        self.record.check_restore_runs(|| self.object())?;
+        match Some(saved.previous_id).filter(|id| *id != 0) == latest.map(|latest| latest.restored_id) {
             true => Ok(()),
             false => Err(self.refuse(Code::ConditionFailed, key)),
         }
