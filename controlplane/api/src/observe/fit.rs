@@ -91,6 +91,11 @@ pub fn refuse_stopped_pool(survey: &Survey, after: &ClusterState) -> Option<Refu
     })
 }
 
+/// The capacity that new writes can fill. The rest is `Reserve::ENTRIES` of the data plane's store.
+fn writable_bytes(capacity_bytes: u64) -> u64 {
+    capacity_bytes - (capacity_bytes / 64).min(256 << 20)
+}
+
 /// Returns the refusal of a new object store or file system in `after` whose service would find no space.
 ///
 /// The service first fills the start of the metadata volume. Stores that do not report their space count as empty.
@@ -108,7 +113,7 @@ pub fn refuse_new_store(survey: &Survey, after: &ClusterState, new: &ObjectStore
         // The status is newer than the report of space, which `forecast` uses.
         let data = survey.answers.get(&store.0)?.status.data.as_ref()?;
         let space = data.stores.iter().find(|known| StoreId(known.id) == store.1)?;
-        let free = space.capacity_bytes.saturating_sub(space.used_bytes);
+        let free = writable_bytes(space.capacity_bytes).saturating_sub(space.used_bytes);
         (free < bytes).then_some((after.node_name(store.0), free))
     })?;
     let (object, needed, free) = (new.describe(), Size(NEW_STORE_BYTES), Amount(free));
@@ -319,7 +324,9 @@ mod tests {
             for (node, answer) in &mut answers {
                 let data = answer.status.data.as_mut().expect("it serves");
                 let store = &mut data.stores[0];
-                store.capacity_bytes = store.used_bytes + if node.0 == 2 { free_bytes } else { 1 << 30 };
+                // Regression: the reserve of 16 MiB counted as free, and the service then did not start.
+                store.capacity_bytes = 1 << 30;
+                store.used_bytes = if node.0 == 2 { (1008 << 20) - free_bytes } else { 0 };
                 // Regression: this report may be a second old, and used to count instead.
                 let (store, capacity_bytes) = (store.id, 1 << 30);
                 let old = xsan_protocol::proto::StoreSpace { store, capacity_bytes, ..Default::default() };
