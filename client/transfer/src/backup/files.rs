@@ -17,13 +17,20 @@ use super::chunks::{Chunk, TreeEntry};
 use crate::error::TransferError;
 use crate::error::backup::BackupError;
 
+/// The oldest name of the root. Only that one can be the mark of a restore.
+async fn oldest_name(files: &FileSystem) -> Result<Option<Vec<u8>>, TransferError> {
+    let first = files.list("/").next().await?.unwrap_or_default().into_iter().next();
+    Ok(first.map(|first| first.name))
+}
+
+fn is_mark(name: &[u8]) -> bool {
+    name.starts_with(RESTORE_MARK.as_bytes())
+}
+
 /// Refuses a file system whose restore has not ended.
 async fn check_complete(files: &FileSystem, name: &str) -> Result<(), TransferError> {
-    let first = files.list("/").next().await?.unwrap_or_default().into_iter().next();
-    let Some(mark) = first.filter(|first| first.name.starts_with(RESTORE_MARK.as_bytes())) else {
-        return Ok(());
-    };
-    Err(BackupError::FileSystemIncomplete { name: name.to_owned(), mark: escape(&mark.name) }.into())
+    let Some(mark) = oldest_name(files).await?.filter(|first| is_mark(first)) else { return Ok(()) };
+    Err(BackupError::FileSystemIncomplete { name: name.to_owned(), mark: escape(&mark) }.into())
 }
 
 /// One name.

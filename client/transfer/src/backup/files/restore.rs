@@ -15,7 +15,7 @@ use xsan_protocol::files::{FileKind, RESTORE_MARK};
 use xsan_protocol::health::Check;
 use xsan_protocol::proto::{CreateFileSystemRequest, Finding, NewFile};
 
-use super::{Entry, check_complete};
+use super::{Entry, check_complete, is_mark, oldest_name};
 use crate::backup::chunks::{Chunk, Content, Parts, SMALL_IN_FLIGHT, for_each};
 use crate::backup::point::Point;
 use crate::backup::repository::Repository;
@@ -68,9 +68,8 @@ pub async fn restore(
         format!("/{RESTORE_MARK}-{}@{}", source::file_system(&point.volume).unwrap_or_default(), point.id);
     let put_mark = async { Ok(files.put(&mark, MARK_TEXT, &PutFileOptions::default()).await?) };
     if let Err(cause) = cancellations.unless_cancelled(put_mark).await {
-        warn_of_findings(client, monitor, &created.describe()).await;
-        // Its service may be unable to start, and so to say that it has no mounts.
-        report_deletion(monitor, name, files.delete_unless_replaced(true).await.about("file system", name));
+        let is_unstarted = warn_if_absent(client, monitor, &created.describe()).await;
+        delete_again(monitor, &files, name, is_unstarted).await;
         return Err(cause);
     }
     let filler = Filler { files, parts, done_bytes: Arc::default() };
@@ -81,31 +80,33 @@ pub async fn restore(
     );
     let filled = cancellations.unless_cancelled(work).await;
     if filled.is_err() {
-        let deletion = async {
-            filler.files.link_info(&mark).await?;
-            filler.files.delete_unless_replaced(false).await.about("file system", name)
-        };
-        report_deletion(monitor, name, deletion.await);
+        delete_again(monitor, &filler.files, name, false).await;
     }
     filled
 }
 
-/// Shows why a new file system does not answer. These findings end with its deletion.
-async fn warn_of_findings(client: &ControlClient, monitor: &Monitor, object: &str) {
+/// Whether the service of a new file system is absent. It shows the cause, because the finding ends with the deletion.
+async fn warn_if_absent(client: &ControlClient, monitor: &Monitor, object: &str) -> bool {
     let findings = client.cluster_status().await.map(|status| status.findings).unwrap_or_default();
     let is_cause = |one: &&Finding| one.object == object && one.code == Check::ServiceAbsent.code();
-    for finding in findings.iter().filter(is_cause) {
-        monitor.warn(format_args!("{object}: {}", finding.message));
-    }
+    let found = findings.iter().find(is_cause);
+    found.inspect(|finding| monitor.warn(format_args!("{object}: {}", finding.message))).is_some()
 }
 
-fn report_deletion(monitor: &Monitor, name: &str, deletion: Result<(), TransferError>) {
-    match deletion {
-        Ok(()) => monitor.note(format_args!("the new file system {name} was deleted again")),
-        Err(cause) if cause.code() == Code::FileSystemNotFound => {}
-        Err(cause) if cause.code() == Code::PathNotFound => {
-            monitor.note(format_args!("file system {name} stays, because it no longer has its mark"));
+/// `is_unstarted`: its service has never answered, so it can neither list the root nor name the mounts.
+async fn delete_again(monitor: &Monitor, files: &FileSystem, name: &str, is_unstarted: bool) {
+    let deletion = async {
+        if !is_unstarted && oldest_name(files).await?.is_some_and(|first| !is_mark(&first)) {
+            return Ok(false);
         }
+        files.delete_unless_replaced(is_unstarted).await.about("file system", name).map(|()| true)
+    };
+    match deletion.await {
+        Ok(true) => monitor.note(format_args!("the new file system {name} was deleted again")),
+        Ok(false) => {
+            monitor.note(format_args!("file system {name} stays, because it no longer has its mark"))
+        }
+        Err(cause) if cause.code() == Code::FileSystemNotFound => {}
         Err(cause) => monitor.warn(format_args!(
             "the new file system {name} stays incomplete; delete it if health reports it: {cause}"
         )),
