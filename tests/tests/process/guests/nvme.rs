@@ -97,6 +97,8 @@ fn unmap_fails_while_a_dead_path_keeps_the_device() {
     cluster.create_volume("other", "4MiB", 3).unwrap();
     let map = "xsan-cli --json volume map other --host web";
     guest.run(&format!("xsan-cli volume map vm --host web && {map} | grep 'changed.*true' && {map} | grep 'changed.*false'")).unwrap();
+    // A standby lists a new namespace a second later. A path that dies before keeps no device.
+    guest.wait("[ $(cat /sys/class/nvme/*/nvme*/uuid | wc -l) = 6 ]").unwrap();
     // The guest asks the first node.
     let dead = if active_node(&cluster) == 1 { 2 } else { 1 };
     cluster.kill_node(dead).unwrap();
