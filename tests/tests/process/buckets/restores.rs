@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use xsan_client::{ControlClient, ObjectClient, Options, PutFileOptions, PutOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{CreateBucketRequest, CreateFileSystemRequest};
-use xsan_tests::cluster::node::program;
+use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::support::process::Handle;
 use xsan_tests::support::wait::{Look, until};
@@ -41,7 +41,9 @@ fn put_file(cluster: &Cluster, path: &str) {
 
 /// Returns a cluster with a backup of the bucket and the file system `saved`.
 fn start(name_count: usize) -> Cluster {
-    let cluster = Cluster::start_small(3).unwrap();
+    // A deleted file system frees its space only later.
+    let options = NodeOptions { file_size: "512MiB".into(), ..NodeOptions::small() };
+    let cluster = Cluster::start_with(3, options).unwrap();
     fs::create_dir(cluster.directory().join("repository")).unwrap();
     for line in ["bucket create saved", "fs create saved", "file mkdir saved:/directory"] {
         done(&cluster, &words(line));
