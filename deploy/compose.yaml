@@ -4,7 +4,7 @@
 name: xsan
 
 x-node: &node
-  image: xsan:0.5.0
+  image: xsan:0.6.0
   pull_policy: never
   # The engine may give a container another address at each start. The nodes find each other by name.
   entrypoint:

@@ -34,8 +34,10 @@ impl FeatureLevel {
     /// A standby repairs itself, follows the settings of its members, and keeps its own things apart.
     /// The policy of a pool reaches its files. Quotas count object stores.
     pub const WHOLE_COPIES: Self = Self(7);
+    /// New things get safe defaults, and commands name the things that they may destroy.
+    pub const SAFE_DEFAULTS: Self = Self(8);
     /// The highest level that this release supports. New clusters start with it.
-    pub const HIGHEST: Self = Self::WHOLE_COPIES;
+    pub const HIGHEST: Self = Self::SAFE_DEFAULTS;
 
     /// Decodes the level from a message field.
     pub const fn from_message(number: u32) -> Self {

@@ -54,7 +54,7 @@ pub fn suits(bug: Mutation, plan: &Plan) -> bool {
             weights.snapshot > 0 && weights.late_maps > 0 && has_several_groups && plan.think_ns <= 2 * MS
         }
         Mutation::CopyUnlocked => {
-            weights.snapshot >= 300 && plan.level_of_data_plane(MapVersion(0)) < FeatureLevel::HIGHEST
+            weights.snapshot >= 300 && plan.level_of_data_plane(MapVersion(0)) < FeatureLevel::WHOLE_COPIES
         }
         Mutation::MoveFillIgnored | Mutation::MoveTurnedUncleared => plan.crowded.is_some(),
         Mutation::MoveUnflushed => needs_flushes && has_blackouts(BlackoutAt::BlockMoved),
