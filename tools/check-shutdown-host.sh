@@ -52,7 +52,7 @@ stop_server() {
 }
 
 start_node() {
-    start_server node xsan-node --init-cluster --cluster-id check --node-id host --config /srv/node.conf --probe-address 127.0.0.1:8081
+    start_server node xsan-node --init-cluster --open --cluster-id check --node-id host --config /srv/node.conf --probe-address 127.0.0.1:8081
     wait_for curl --fail --max-time 5 http://127.0.0.1:8081/readyz
 }
 

@@ -82,6 +82,11 @@ pub struct Initiator {
 }
 
 impl Initiator {
+    /// The name of this host in the cluster.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Exports a volume or snapshot to this host, connects the host, and waits for the device.
     pub async fn map(
         &self,
@@ -113,7 +118,7 @@ impl Initiator {
         let had_device =
             earlier.is_some_and(|export| !changes(&export) && device_with(&export.uuid).is_some());
         let paths = controllers(&status);
-        let exported = client.export_volume(volume, name, read_only).await?;
+        let exported = crate::once_closed(|| client.export_volume(volume, name, read_only)).await?;
         let uuid = exported.exports.first().map(|export| export.uuid.clone()).unwrap_or_default();
         match self.connect(client, &status, &uuid).await {
             Ok((device, missing_paths)) => {

@@ -119,6 +119,7 @@ pub struct Storage {
     /// For the files, and for devices without a value of their own.
     pub write_cache: WriteCache,
     pub block_size: u64,
+    /// 0: no operator has written one.
     pub default_replica_count: u8,
     /// A shell command that prints the node's keys. With it, new stores are encrypted.
     pub key_command: Option<String>,
@@ -304,7 +305,7 @@ impl Default for NodeConfig {
                 devices: Vec::new(),
                 write_cache: WriteCache::Auto,
                 block_size: BLOCK_SIZE as u64,
-                default_replica_count: 2,
+                default_replica_count: 0,
                 key_command: None,
                 key_fingerprint: None,
                 discard: true,

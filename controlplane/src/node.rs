@@ -360,7 +360,7 @@ impl ControlNode {
             leader,
             link,
             nodes: Nodes::new(channels.clone()),
-            default_replica_count: settings.default_replica_count,
+            written_replica_count: settings.default_replica_count,
             directories: Directories::new(settings.data_dir.clone(), settings.log_file.as_deref()),
             runtime: Handle::current(),
         };
@@ -615,6 +615,7 @@ fn spawn_tasks(
     tasks.spawn(xsan_control_api::observe::returns::record(context.clone()).boxed());
     tasks.spawn(History::keep(context.clone()).boxed());
     tasks.spawn(schedule::run(context.clone()).boxed());
+    tasks.spawn(xsan_control_api::growth::run(context.clone()).boxed());
     tasks.spawn(mirrors::run(context.clone()).boxed());
     tasks.spawn(xsan_control_api::quotas::run(context.clone()).boxed());
     tasks.spawn(xsan_control_web::serve(settings.all_ips(), settings.web.clone(), context.clone()).boxed());

@@ -209,20 +209,24 @@ sub assert_unused {
     my @nodes;
     my $is_unused = sub {
         my $info = cli('volume', 'info', $volume);
+        # A node that has stopped cleanly keeps its locks and holds until a takeover.
+        my $take_from_down_nodes = sub {
+            my %is_down = map { ($_->{name}, $_->{state} eq 'down') } cli('cluster', 'status')->{nodes}->@*;
+            cli('volume', 'takeover', $volume) if all { $is_down{$_} } @nodes;
+            return 0;
+        };
         if (@nodes = $info->{locked_by}->@*) {
             my $file = wait_for_file($volume, $info);
             sysopen(my $handle, $file, O_RDWR) or die "XSAN: cannot open $file: $!\n";
             my $whole_file = pack('s s x![q] q q i x![q]', F_WRLCK, SEEK_SET, 0, 0, 0);
-            fcntl($handle, F_SETLK, $whole_file) or return 0;
+            fcntl($handle, F_SETLK, $whole_file) or return $take_from_down_nodes->();
             close($handle);
             $info = cli('volume', 'info', $volume);
         }
         my @holds = grep { !$_->{lost} } ($info->{holds} // [])->@*;
         @nodes = uniq($info->{attached}->@*, map { $_->{node} } @holds) or return 1;
         # Proxmox's QEMU takes no locks.
-        my %is_down = map { ($_->{name}, $_->{state} eq 'down') } cli('cluster', 'status')->{nodes}->@*;
-        cli('volume', 'takeover', $volume) if all { $is_down{$_} } @nodes;
-        return 0;
+        return $take_from_down_nodes->();
     };
     settles($is_unused) or die "XSAN: volume $volume is in use at " . join(', ', @nodes) . "\n";
 }

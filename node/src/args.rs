@@ -10,11 +10,11 @@ use crate::peers::Peer;
 const EXAMPLES: &str = "\
 Examples:
   Create a cluster with its first node:
-    xsan-node --init-cluster --secure --cluster-id xsan-cluster-001 --node-id node-001 \\
+    xsan-node --init-cluster --cluster-id xsan-cluster-001 --node-id node-001 \\
               --bind-ip 192.168.1.10 --data-dir /var/lib/xsan
-  Join the cluster from another host, with a token from xsan-cli token create:
+  Join the cluster from another host, and wait for an approval on the first one:
     xsan-node --join-cluster --cluster-id xsan-cluster-001 --node-id node-002 \\
-              --bind-ip 192.168.1.11 --join-address 192.168.1.10:8080 --token-file token
+              --bind-ip 192.168.1.11 --join-address 192.168.1.10:8080
   Start an existing node again:
     xsan-node --data-dir /var/lib/xsan
   Start it after all hosts have got new addresses:
@@ -69,14 +69,17 @@ pub struct Args {
     /// With --recover or --restore: do not ask
     #[arg(long, short, requires = "asks")]
     pub yes: bool,
-    /// With --init-cluster: make the cluster secure. Without this option, anyone who reaches it may do everything
+    /// Found or join a cluster without credentials and TLS. Anyone who reaches it can read and delete everything
+    #[arg(long, conflicts_with_all = ["secure", "trusted_network", "token_file"])]
+    pub open: bool,
+    /// With --init-cluster: refuse a data directory whose cluster is open. A new cluster is secure without this option
     #[arg(long, requires = "init_cluster")]
     pub secure: bool,
-    /// With --secure: do not encrypt the data between nodes. They still authenticate
-    #[arg(long, requires = "secure")]
+    /// With --init-cluster: do not encrypt the data between nodes. They still authenticate
+    #[arg(long, requires = "init_cluster")]
     pub trusted_network: bool,
     /// File with a token from xsan-cli token create, or - for standard input.
-    /// Without it, a secure cluster lets the node wait for xsan-cli node approve
+    /// Without it, the node takes one from a node on its own host, or waits for its approval
     #[arg(long, value_name = "FILE", requires = "may_join")]
     pub token_file: Option<PathBuf>,
     /// Name of the cluster, equal on all its nodes [config file: cluster.cluster_id]

@@ -1,7 +1,8 @@
-//! The way of a new node into a cluster: it founds a secure one, or joins with a token, an approval, or neither.
+//! The way of a new node into a cluster: it founds one, or joins with a token or an approval.
 //!
 //! Invariants
-//! - With a token, the node joins no other cluster than that of the token. With a token or `--secure`, no open one.
+//! - With a token, the node joins no other cluster than that of the token.
+//! - Without `--open`, the node neither founds nor joins an open cluster.
 //! - The node's key is durable before the cluster sees it, so a join can be repeated.
 
 use std::io::{self, Read};
@@ -9,12 +10,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use xsan_client::{ClientError, ControlClient, Options, Refusal};
+use xsan_client::{Address, ClientError, ControlClient, Options, Refusal};
 use xsan_common::config::{NodeConfig, Startup};
 use xsan_common::logging::output;
+use xsan_common::net::sockets::local_api;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{JoinReply, JoinRequest, NodeKey, Roster, Stage};
+use xsan_protocol::roster::approval_code;
 use xsan_protocol::wire::header::{VERSION, VERSION_MIN};
 use xsan_rpc::Dialer;
 use xsan_trust::token::Token;
@@ -25,6 +28,7 @@ use crate::error::NodeError;
 use crate::peers;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
+const LOCAL_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 const APPROVAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The options of the command line about the way into the cluster.
@@ -34,7 +38,7 @@ pub struct Entry {
     founds: bool,
     /// The node joins, and no option names a member.
     discovers: bool,
-    founds_secure: bool,
+    accepts_open: bool,
     trusts_network: bool,
     token: Option<Token>,
     /// The file in which the token will appear once a peer has founded the cluster.
@@ -69,7 +73,7 @@ impl Entry {
             peers: args.peers.iter().map(|peer| peer.with_port(config.cluster.bind_port)).collect(),
             founds: !args.join_cluster && config.startup == Startup::Init,
             discovers: args.join_cluster && args.join_address.is_none() && args.peers.is_empty(),
-            founds_secure: args.secure,
+            accepts_open: args.open,
             trusts_network: args.trusted_network,
             token: file
                 .as_ref()
@@ -116,7 +120,7 @@ impl Entry {
     /// Makes the keys of a founder with the number `node`, if its cluster is to be secure.
     pub fn found(&self, config: &NodeConfig, node: u32) -> Result<(), NodeError> {
         let (cluster, directory) = (&config.cluster, Directory::of(&config.cluster.data_dir));
-        if !self.founds_secure {
+        if self.accepts_open {
             output::note(
                 "note: the cluster is open: anyone who reaches its ports can read and delete everything; run xsan-cli cluster secure",
             );
@@ -152,7 +156,7 @@ impl Entry {
         let (client, directory) =
             (ControlClient::new(vec![address.into()], options), Directory::of(&config.cluster.data_dir));
         let refused = |source| refusal(config, source);
-        if self.token.is_none() && !self.founds_secure && !directory.exists().map_err(failed(config))? {
+        if self.accepts_open && !directory.exists().map_err(failed(config))? {
             match client.join(request(config, "")).await {
                 Err(error) if error.code() == Code::CredentialsNeeded => {}
                 result => return result.map_err(refused),
@@ -171,8 +175,8 @@ impl Entry {
                 uncertain: false,
             }))
         };
-        let fingerprint =
-            certificates::key_of(&authority).ok_or_else(|| own(Code::ClusterOpen, "it is not secure"))?;
+        let open = if self.token.is_some() { Code::ClusterOpen } else { Code::OpenNotChosen };
+        let fingerprint = certificates::key_of(&authority).ok_or_else(|| own(open, "it is not secure"))?;
         if self.token.as_ref().is_some_and(|token| token.authority != fingerprint) {
             return Err(own(
                 Code::TokenInvalid,
@@ -185,10 +189,14 @@ impl Entry {
         let key = directory.node_key().map_err(failed(config))?;
         let dialer = Dialer::with_key(&key, None, &authority)
             .ok_or_else(|| own(Code::FrameInvalid, "its authority is malformed"))?;
-        let (client, secret) =
-            (client.with_dialer(dialer), self.token.as_ref().map_or("", |token| &token.secret));
-        let mut is_told = false;
+        let client = client.with_dialer(dialer);
+        let (mut is_told, mut local) = (false, None);
         let reply = loop {
+            // A founder that has just started opens its socket after its port.
+            if self.token.is_none() && local.is_none() {
+                local = local_token(&authority).await;
+            }
+            let secret = self.token.as_ref().or(local.as_ref()).map_or("", |token| &token.secret);
             match client.join(request(config, secret)).await {
                 Err(error) if error.code() == Code::ApprovalNeeded => {
                     if !std::mem::replace(&mut is_told, true) {
@@ -206,10 +214,19 @@ impl Entry {
     }
 }
 
+/// Asks the node on this host for a token, if its cluster has this authority. That node admits only its operators.
+async fn local_token(authority: &[u8]) -> Option<Token> {
+    let options = Options { unreachable_deadline: Duration::ZERO, ..Options::default() };
+    let client = ControlClient::new(vec![Address::of_socket(&local_api())], options);
+    client.authority().await.ok().filter(|own| own == authority)?;
+    Token::find(&client.create_token(LOCAL_TOKEN_LIFETIME).await.ok()?.token)
+}
+
 fn ask_for_approval(name: &str, key: &str, authority: &str) {
     output::notes(format_args!(
-        "node {name} waits for its approval. Run this on a node of the cluster, and compare both fingerprints:\n  \
-         xsan-cli node approve {name}\nNode       {key}\nAuthority  {authority}"
+        "node {name} waits for its approval. Answer the question of the first node, or run this on any node, and compare the code:\n  \
+         xsan-cli node approve {name}\nCode       {}\nNode       {key}\nAuthority  {authority}",
+        approval_code(key, authority)
     ));
 }
 

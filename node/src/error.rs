@@ -18,7 +18,7 @@ pub enum NodeError {
     Field { source: FieldError },
     #[error("data directory {}: already contains node {node} of cluster {cluster}", data_dir.display())]
     Exists { data_dir: PathBuf, node: String, cluster: String },
-    #[error("data directory {}: its cluster was founded without --secure; start the node without --secure and --token-file, then run xsan-cli cluster secure", data_dir.display())]
+    #[error("data directory {}: its cluster is open; start the node without --secure and --token-file, then run xsan-cli cluster secure", data_dir.display())]
     FoundedOpen { data_dir: PathBuf },
     #[error("data directory {}: {source}", data_dir.display())]
     DataDir { data_dir: PathBuf, source: io::Error },

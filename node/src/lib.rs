@@ -2,6 +2,7 @@
 //!
 //! - `args` parses the command line.
 //! - `prepare` checks everything and decides what to start. `entry` brings a new node into its cluster.
+//! - `approvals` asks at the terminal of the founder about the nodes that wait.
 //! - `peers` lets new nodes start in any order, and keeps a founder from founding twice.
 //! - `discovery` announces the node, and finds a member for a join without an address.
 //! - `recover` lets xsan-control prepare the data directory after the loss of the majority, or of all data directories.
@@ -27,6 +28,7 @@ use xsan_common::process::notify;
 use xsan_common::process::restart::Policy;
 use xsan_trust::{Directory, Trust};
 
+mod approvals;
 mod args;
 mod data_dir;
 mod discovery;
@@ -169,7 +171,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     let supervised = supervise::run(control, data, Policy::default(), stop);
     tokio::select! {
         end = supervised => end.inspect_err(|error| keep_old_address(error, &config, before))?,
-        never = report_ready(config.clone(), trust, probes) => match never {},
+        never = report_ready(config.clone(), trust, probes, args.init_cluster) => match never {},
     }
     drop(prepared.data_dir);
     Ok(())
@@ -186,7 +188,7 @@ fn keep_old_address(error: &NodeError, config: &NodeConfig, before: Option<NodeC
 }
 
 /// Reports that the node serves, stores this fact in the data directory, and announces the node from then on.
-async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> ! {
+async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes, is_founder: bool) -> ! {
     let client = ready::client(&config, trust.clone());
     notify::when_ready(ready::wait(&config, &client), READY_WAIT).await;
     probes.on_serving(client, config.numeric_id.0);
@@ -200,6 +202,10 @@ async fn report_ready(mut config: NodeConfig, trust: Trust, probes: Probes) -> !
     config.force_format.clear();
     if let Err(error) = config.save() {
         tracing::warn!(code = error.code().number(), "{error}");
+    }
+    if is_founder && trust.view().roster.is_secure() {
+        let client = ready::client(&config, trust.clone());
+        tokio::spawn(async move { approvals::ask(&client).await });
     }
     discovery::announce(&config, &trust).await
 }

@@ -172,6 +172,10 @@ fn later_start(
         }
         (None, None) => remembered.clone(),
     };
+    // Releases before 0.6.0 have saved a count that no file named.
+    if config.config_file.is_none() && config.storage.default_replica_count == 2 {
+        config.storage.default_replica_count = 0;
+    }
     let cluster = &remembered.cluster;
     config.cluster = Cluster { client_ips: config.cluster.client_ips, ..cluster.clone() };
     config.startup = match args.join_address {

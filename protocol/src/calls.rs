@@ -137,6 +137,23 @@ impl Rule {
         Self::all().find(|rule| rule.call == call && rule.service == service)
     }
 
+    /// Whether the call opens files or devices of a host, or acts on its guests.
+    pub fn touches_host(&self) -> bool {
+        [
+            ChangeDevice::RULE,
+            LocalChangeDevice::RULE,
+            DefinePool::RULE,
+            SetBackupSchedule::RULE,
+            AttachDisk::RULE,
+            DetachDisk::RULE,
+            ProtectGuest::RULE,
+            StartGuest::RULE,
+            MoveGuests::RULE,
+            ShutDown::RULE,
+        ]
+        .contains(&self)
+    }
+
     /// Whether only nodes make the call, or hosts that want to become one. Client addresses refuse it.
     pub fn is_between_nodes(&self) -> bool {
         matches!(self.need, Need::Node | Need::NodeKey) || self.service == "Raft"

@@ -46,6 +46,8 @@ mod cores;
 mod corruption;
 #[path = "process/csi.rs"]
 mod csi;
+#[path = "process/defaults.rs"]
+mod defaults;
 #[path = "process/devices.rs"]
 mod devices;
 #[path = "process/disks.rs"]

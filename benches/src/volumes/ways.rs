@@ -63,6 +63,7 @@ type Connection = Box<dyn FnMut(bool, u64) -> Result<()> + Send>;
 pub fn nvme(cluster: &Cluster) -> Result<()> {
     const CONNECTIONS: u16 = 4;
     cluster.create_volume("disk", &BYTES.to_string(), 3)?;
+    cluster.run("volume set disk --access shared")?;
     cluster.fill(0, "disk", BYTES as usize, 1)?;
     let address = gateway(cluster, 0);
     println!(

@@ -6,6 +6,24 @@ use super::ControlClient;
 use crate::error::ClientError;
 
 impl ControlClient {
+    /// Exports a volume or snapshot, or changes whether its export is read-only. Returns the host with this one export.
+    pub async fn export_volume(
+        &self,
+        volume: &str,
+        host: &str,
+        read_only: bool,
+    ) -> Result<proto::NvmeHostStatus, ClientError> {
+        let (volume, host) = (volume.to_owned(), host.to_owned());
+        self.export_volume_with(proto::ExportVolumeRequest {
+            volume,
+            host,
+            read_only,
+            is_writable: !read_only,
+            migrates: false,
+        })
+        .await
+    }
+
     /// Returns a libvirt pool with all its files, or only with the named one. An empty `pool` lists all pools.
     pub async fn list_pool(&self, pool: &str, file: &str) -> Result<proto::ListPoolReply, ClientError> {
         let (pool, file) = (pool.to_owned(), file.to_owned());

@@ -36,6 +36,11 @@ impl ControlClient {
         self.call_as::<calls::SecureCluster>(effect, request).await
     }
 
+    /// Raises the feature level of a secure cluster. Returns the new level.
+    pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
+        self.finish_upgrade_with(false).await
+    }
+
     /// Makes a token that admits one node.
     pub async fn create_token(&self, lifetime: Duration) -> Result<proto::CreateTokenReply, ClientError> {
         let lifetime_ms = lifetime.as_millis().try_into().unwrap_or(u64::MAX);
@@ -44,11 +49,22 @@ impl ControlClient {
 
     /// Creates a user. Its private key is made here, and is only in the result.
     pub async fn create_user(&self, name: &str, rights: proto::Rights) -> Result<Credentials, ClientError> {
+        self.create_user_with(name, rights, false).await
+    }
+
+    /// Like `create_user`. `hands_over`: a new tenant gets the existing names that begin with its prefix.
+    pub async fn create_user_with(
+        &self,
+        name: &str,
+        rights: proto::Rights,
+        hands_over: bool,
+    ) -> Result<Credentials, ClientError> {
         let key = Key::generate();
         let request = proto::CreateUserRequest {
             name: name.to_owned(),
             rights: Some(rights),
             public_key: key.public().to_hex(),
+            hands_over,
         };
         credentials(key, self.call::<calls::CreateUser>(request).await?, name)
     }

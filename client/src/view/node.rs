@@ -190,6 +190,8 @@ pub struct PlanView<'a> {
     pub nodes_awaited: &'a [String],
     pub volumes_in_doubt: &'a [String],
     pub volumes_open: &'a [String],
+    /// While the node is down, the writes to these have one replica.
+    pub volumes_on_one_disk: &'a [String],
     pub guests: &'a [String],
     pub fullest_node: &'a str,
     pub refusal: Option<RefusalView<'a>>,
@@ -228,6 +230,7 @@ impl<'a> PlanView<'a> {
             nodes_awaited: &plan.nodes_awaited,
             volumes_in_doubt: &plan.volumes_in_doubt,
             volumes_open: &plan.volumes_open,
+            volumes_on_one_disk: &plan.volumes_on_one_disk,
             guests: &plan.guests,
             fullest_node: &plan.fullest_node,
             refusal: plan.refusal.as_ref().map(RefusalView::of),

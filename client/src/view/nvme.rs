@@ -104,7 +104,7 @@ impl<'a> ConnectView<'a> {
         let secrets = [("--dhchap-secret", secret), ("--dhchap-ctrl-secret", controller_secret)]
             .map(|(flag, secret)| secret.map(|secret| format!(" {flag} {secret}")));
         let secrets = String::from_iter(secrets.into_iter().flatten());
-        let options = format!("-q {} -l -1 -c 1 -k 3{secrets}", quoted(host.nqn));
+        let options = format!("-q {} -l -1 -c 1 -k 3 -g -G{secrets}", quoted(host.nqn));
         let discover = |portal: &NvmePortal| {
             let port = match portal.discovery_port {
                 0 => format!(" -s {}", portal.port),

@@ -86,12 +86,15 @@ pub struct ApplicantView<'a> {
     pub name: &'a str,
     pub address: &'a str,
     pub fingerprint: &'a str,
+    /// The node has printed this too.
+    pub code: String,
 }
 
 impl<'a> ApplicantView<'a> {
     /// Creates the view.
-    pub fn of(applicant: &'a proto::Applicant) -> Self {
-        Self { name: &applicant.name, address: &applicant.address, fingerprint: &applicant.key }
+    pub fn of(applicant: &'a proto::Applicant, authority: &str) -> Self {
+        let code = xsan_protocol::roster::approval_code(&applicant.key, authority);
+        Self { name: &applicant.name, address: &applicant.address, fingerprint: &applicant.key, code }
     }
 }
 

@@ -247,5 +247,6 @@ pub fn access_name(volume: &Volume) -> &'static str {
         Access::Any => "any",
         Access::Shared => "shared",
         Access::Exclusive => "exclusive",
+        Access::OneWriter => "one-writer",
     }
 }

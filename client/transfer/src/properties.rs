@@ -25,6 +25,7 @@ impl VolumeProperties {
             durability: self.durability.map_or(0, i32::from),
             durability_is_given: self.durability.is_some(),
             access: self.access.map_or(0, i32::from),
+            access_is_given: self.access.is_some(),
         }
     }
 

@@ -18,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 use xsan_protocol::probe;
 use xsan_protocol::proto::Role;
-use xsan_trust::{Peer, Proof, Trust, tls};
+use xsan_trust::{Peer, Proof, Trust, is_own_user, tls};
 
 use crate::stream::{Io, Socket, Stream};
 
@@ -49,7 +49,11 @@ pub async fn accept(
         timeout(probe::SERVE_MAX, answer_probe(&mut socket.tcp)).await??;
         return Err(io::Error::other("it was a probe"));
     } else if first != [tls::FIRST_BYTE] {
-        return Ok(Stream { io: Io::Plain(socket), peer: Peer { via, ..Peer::at(address, Proof::None) } });
+        // In a secure cluster, tools have a pass instead.
+        let is_own = !trust.view().roster.is_secure()
+            && is_own_user(socket.tcp.peer_addr()?, socket.tcp.local_addr()?);
+        let peer = Peer { via, is_own_user: is_own, ..Peer::at(address, Proof::None) };
+        return Ok(Stream { io: Io::Plain(socket), peer });
     }
     let Some(config) = config() else {
         socket.write_all(&NO_TLS_HERE).await?;

@@ -33,7 +33,10 @@ pub struct Stream {
 impl Stream {
     /// A connection to a Unix socket, whose user the caller has checked.
     pub fn local(stream: UnixStream, proof: Proof) -> Self {
-        Self { io: Io::Local(None, stream), peer: Peer { address: None, proof, via: None } }
+        Self {
+            io: Io::Local(None, stream),
+            peer: Peer { address: None, proof, via: None, is_own_user: false },
+        }
     }
 
     /// Applies the limits of strangers to a Unix socket that every user may open.

@@ -32,7 +32,6 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
         "storage": {
             "devices": devices,
             "block_size": storage.block_size,
-            "default_replica_count": storage.default_replica_count,
         },
         "network": {
             "heartbeat_interval": network.heartbeat_interval.as_millis() as u64,
@@ -61,6 +60,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
         file["storage"]["write_cache"] = "none".into();
     }
     let defaults = NodeConfig::default().storage;
+    if storage.default_replica_count != 0 {
+        file["storage"]["default_replica_count"] = storage.default_replica_count.into();
+    }
     if let Some(command) = &storage.key_command {
         file["storage"]["key_command"] = json!(command);
     }

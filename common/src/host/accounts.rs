@@ -5,6 +5,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 /// Most groups of a process on Linux.
 const GROUPS_MAX: usize = 65_536;
+const OPERATORS_GROUP: &str = "xsan";
 
 /// The entries of `/etc/passwd` or `/etc/group`: each name with its number.
 fn entries(file: &str) -> Vec<(String, u32)> {
@@ -31,8 +32,21 @@ pub fn own_uid() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
+/// Whether the peer of a Unix socket is root, the user of this process, or a member of the group `xsan`.
+pub fn is_operator(socket: &impl AsFd) -> bool {
+    // rustix fails for a peer in another namespace of processes, whose pid is 0 here.
+    let mut peer = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
+    let (mut bytes, raw) = (size_of_val(&peer) as libc::socklen_t, socket.as_fd().as_raw_fd());
+    // SAFETY: `peer` is valid for writes of `bytes` bytes during the call. A failure leaves it as it is.
+    unsafe {
+        libc::getsockopt(raw, libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut bytes)
+    };
+    let is_member = |group| peer.gid == group || groups_of_peer(socket).contains(&group);
+    [0, own_uid()].contains(&peer.uid) || group(OPERATORS_GROUP).is_some_and(is_member)
+}
+
 /// The supplementary groups that the peer of a Unix socket had when it connected. Empty after an error.
-pub fn groups_of_peer(socket: &impl AsFd) -> Vec<u32> {
+fn groups_of_peer(socket: &impl AsFd) -> Vec<u32> {
     let mut groups = vec![0u32; GROUPS_MAX];
     let mut bytes = size_of_val(&groups[..]) as libc::socklen_t;
     let (socket, place) = (socket.as_fd().as_raw_fd(), groups.as_mut_ptr().cast());

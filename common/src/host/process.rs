@@ -33,6 +33,26 @@ pub struct Qemu {
     pub is_incoming: bool,
 }
 
+/// Whether libvirt has recorded this very process as the guest with its name.
+pub fn is_of_libvirt(Qemu { pid, name, .. }: &Qemu) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    let read = |path: String| fs::read_to_string(path).ok();
+    // Without a user namespace, only root can have given it other mounts or numbers of processes.
+    let has_own_users = read(format!("/proc/{pid}/uid_map")) != read("/proc/self/uid_map".to_owned());
+    let status = read(format!("/proc/{pid}/status")).unwrap_or_default();
+    let own_pid = status.lines().find_map(|line| line.strip_prefix("NSpid:")?.split_whitespace().last());
+    // A node that is not root cannot look into the mounts of the guest, and has those of libvirtd.
+    let files = [format!("/proc/{pid}/root"), String::new()]
+        .map(|root| format!("{root}/run/libvirt/qemu/{name}.pid"));
+    let recorded = files
+        .into_iter()
+        .find(|file| fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.uid() == 0));
+    !has_own_users
+        && !name.contains('/')
+        && own_pid.is_some()
+        && recorded.and_then(read).as_deref().map(str::trim) == own_pid
+}
+
 impl Program {
     /// Recognises a process by its id, or by that of one of its threads.
     pub fn of(thread: u32) -> Self {

@@ -269,7 +269,8 @@ mod tests {
     async fn a_flood_of_refusals_is_counted_and_an_unfinished_change_shows() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let audit = Audit::start(directory.path(), "test").expect("a thread");
-        let caller = Peer { address: None, proof: Proof::None, via: None }.caller(&Roster::default());
+        let caller = Peer { address: None, proof: Proof::None, via: None, is_own_user: false }
+            .caller(&Roster::default());
         audit.begin(&caller, "Done", "").await.end(None);
         drop(audit.begin(&caller, "Dropped", "").await);
         (0..100_000).for_each(|_| audit.refusal(&caller, "Flood", "", Code::Denied));

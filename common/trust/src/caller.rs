@@ -20,6 +20,8 @@ pub enum Proof {
     Pass { signer: String, name: String },
     /// The kernel has named the user of a Unix socket.
     Local { name: String, role: Role },
+    /// The connection is plain, and the kernel says that it comes from root or the node's user on this host.
+    OwnUser,
 }
 
 /// The other side of a connection.
@@ -30,6 +32,8 @@ pub struct Peer {
     pub proof: Proof,
     /// The client address of this node that it has connected to. `None`: any other way.
     pub via: Option<IpAddr>,
+    /// It has reached an open cluster from this host, as root or as the node's user.
+    pub is_own_user: bool,
 }
 
 /// A peer with its present rights.
@@ -51,7 +55,7 @@ pub struct Caller {
 impl Peer {
     /// A peer on the network.
     pub fn at(address: IpAddr, proof: Proof) -> Self {
-        Self { address: Some(address.to_canonical()), proof, via: None }
+        Self { address: Some(address.to_canonical()), proof, via: None, is_own_user: false }
     }
 
     /// Looks the peer up. Until the cluster is secure, unknown peers have all rights.
@@ -89,7 +93,7 @@ impl Peer {
             },
             Proof::Local { name, role: Role::Stranger } => unknown(name.clone()),
             Proof::Local { name, role } => known(name.clone(), Rights::of(*role)),
-            Proof::None => {
+            Proof::None | Proof::OwnUser => {
                 let containing = roster.networks.iter().filter_map(|allowed| {
                     let network = parse_network(&allowed.network)?;
                     network.contains(&self.address?).then_some((network.prefix_len(), allowed))
@@ -98,10 +102,18 @@ impl Peer {
                     Some((_, one)) => {
                         known(format!("network {}", one.network), one.rights.clone().unwrap_or_default())
                     }
+                    None if self.proof == Proof::OwnUser && roster.is_secure() => {
+                        known("a user of this node".to_owned(), Rights::of(Role::Operator))
+                    }
                     None => unknown("anonymous".to_owned()),
                 }
             }
         }
+    }
+
+    /// Whether the kernel of this host has shown the peer to be an operator. An open cluster has no other proof.
+    pub const fn is_local_operator(&self) -> bool {
+        self.is_own_user || matches!(self.proof, Proof::Local { role: Role::Operator | Role::Node, .. })
     }
 
     /// Whether the cluster knows the peer, or is not secure.

@@ -6,10 +6,12 @@ use std::time::Duration;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, SetAccess, TakeOver};
 use xsan_control_core::state::error::StateError;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::map::Access;
 use xsan_protocol::proto;
 
 use super::error::ApiError;
+use super::upgrade::check_level;
 use super::{Context, volume_in};
 use crate::dispatch::handlers;
 
@@ -21,6 +23,14 @@ handlers! {
     TakeOverVolume => |node, r| take_over(node, r).await;
 }
 
+/// Refuses an access that the nodes of the last release do not know.
+pub fn supported(state: &ClusterState, access: Access) -> Result<Access, ApiError> {
+    if access == Access::OneWriter {
+        check_level(state, FeatureLevel::SAFE_DEFAULTS, "volumes can have one writing host")?;
+    }
+    Ok(access)
+}
+
 pub async fn set(
     context: &Context,
     request: proto::SetVolumeAccessRequest,
@@ -29,6 +39,7 @@ pub async fn set(
     let object = || format!("volume {}", request.name);
     let access = Access::from_message(request.access);
     let access = access.ok_or_else(|| ApiError::Invalid { field: "access", object: object() })?;
+    let access = supported(&context.handle.state(), access)?;
     context
         .propose_volume(Command::SetAccess(SetAccess { volume: volume.0, access: access.to_message() }))
         .await
@@ -54,6 +65,7 @@ pub async fn take_over(
             claim.volume == volume && claim.node.is_none() && claim.owner == owner
         };
         !state.claims().iter().any(is_same)
+            && !state.locks().claims().iter().any(|claim| claim.volume == volume && claim.is_takeover)
     };
     let state = match tokio::time::timeout(END_WAIT, state.wait_for(is_over)).await {
         Ok(Ok(state)) => state.clone(),

@@ -9,6 +9,8 @@ use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::proto::Role;
 use xsan_rpc::Admission;
 use xsan_trust::audit::{Begun, describe};
@@ -36,6 +38,26 @@ const SAFE_ERRORS: [Code; 12] = [
     Code::FileSystemNotFound,
     Code::FileSystemMounted,
 ];
+
+/// An open cluster knows no caller on the network. So only an operator on a host may act on that host.
+pub fn check_host_call(
+    context: &Context,
+    Admission { rule, peer, caller }: &Admission,
+) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let is_guarded = !state.roster().is_secure() && state.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+    // While the cluster becomes secure, its nodes have keys already.
+    if !is_guarded || !rule.touches_host() || peer.is_local_operator() || caller.node.is_some() {
+        return Ok(());
+    }
+    context.security.audit.refusal(caller, rule.call, "", Code::Denied);
+    let node = state.node_name(context.handle.node());
+    let problem = format!(
+        "the cluster is open, so only an operator on the host of {node} may change its devices, directories and guests"
+    );
+    let message = with_remedy(&problem, "run the command there as root, or run xsan-cli cluster secure");
+    Err(ApiError::Refused(Refusal { code: Code::Denied, object: format!("node {node}"), message }))
+}
 
 /// A call whose handler may run.
 pub struct Call<'a> {
@@ -65,6 +87,7 @@ impl<'a> Call<'a> {
         if caller.user.is_some() && admission.peer.caller(&trust.view().roster) != *caller {
             return Err(ApiError::denied(caller, "go on, because its credentials have ended"));
         }
+        check_host_call(context, admission)?;
         let mut tenant_object = None;
         if caller.role() == Role::Tenant {
             let state: Arc<ClusterState> =

@@ -76,7 +76,7 @@ pub async fn create(
             bucket: Some(request.clone()),
             created_unix_ms: unix_ms(),
             request: random::number(),
-            default_replica_count: context.default_replica_count.into(),
+            default_replica_count: context.default_replica_count().into(),
             stores_max,
         })
     };

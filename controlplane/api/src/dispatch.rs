@@ -114,6 +114,7 @@ fn prepare<C: Handler + Confined>(asked: Asked, bytes: Bytes) -> Result<Work, St
                 Ok(C::encode_reply(&reply))
             }
             Err(mut error) => {
+                crate::joins::name_applicants(context, by, &mut error).await;
                 call.end(Err(&mut error));
                 Err(error)
             }

@@ -112,7 +112,7 @@ pub async fn attach(
     };
     let wanted = match known.access {
         _ if shared => Access::Shared,
-        Access::Any => Access::Exclusive,
+        Access::Any | Access::OneWriter => Access::Exclusive,
         access => access,
     };
     let is_changed = known.snapshot_of.is_none() && known.access != wanted;
@@ -124,6 +124,7 @@ pub async fn attach(
         let _ = tokio::time::timeout(CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
         set_access(wanted).await?;
     }
+    let _given = context.guests.give(&guest.uuid, known.id);
     let attached = libvirt::change::<String>(context.handle.for_real().await, Request::Attach(disk)).await;
     if attached.is_err() && is_changed {
         set_access(known.access).await?;

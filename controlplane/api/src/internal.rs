@@ -202,6 +202,7 @@ impl Raft for Internal {
         request: Request<proto::ChangeDeviceRequest>,
     ) -> Result<Response<proto::ChangeDeviceReply>, Status> {
         self.context.check_addressee(&request)?;
+        crate::admitted::check_host_call(&self.context, &xsan_rpc::Admission::of(&request)?)?;
         let (context, change) = (self.context.clone(), request.into_inner().change);
         let change =
             change.ok_or_else(|| ApiError::Invalid { field: "change", object: "node".to_owned() })?;

@@ -10,9 +10,10 @@ use xsan_control_raft::clock::unix_ms;
 use xsan_control_runtime::membership::join;
 use xsan_control_runtime::security::address_of;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::limits::NAME_BYTES_MAX;
 use xsan_protocol::proto::change_roster::{Change, Invite};
-use xsan_protocol::proto::{self, Applicant, Invitation};
+use xsan_protocol::proto::{self, Applicant, Invitation, Role};
 use xsan_rpc::Admission;
 use xsan_trust::audit::describe;
 use xsan_trust::token::{Token, invitation_of};
@@ -23,6 +24,7 @@ use super::error::ApiError;
 use super::security::{change, secure_state, spread};
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
+use crate::observe::plans::shortened;
 
 const APPROVAL_LIFETIME: Duration = Duration::from_secs(3600);
 const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -66,6 +68,23 @@ pub async fn list_applicants(context: &Context) -> Result<proto::ListApplicantsR
     let mut applicants: Vec<_> = reports.flat_map(|report| report.applicants).collect();
     applicants.retain(|applicant| state.roster().node_with(&applicant.key).is_none());
     Ok(proto::ListApplicantsReply { applicants, authority: state.roster().authority_key().to_owned() })
+}
+
+/// Adds the nodes that wait for their approval to an error for too few nodes.
+pub async fn name_applicants(context: &Context, by: &Admission, error: &mut ApiError) {
+    if error.code() != Code::TooFewNodes || by.caller.role() == Role::Tenant {
+        return;
+    }
+    let waiting = Box::pin(list_applicants(context)).await.map(|reply| reply.applicants).unwrap_or_default();
+    if !waiting.is_empty() {
+        let (text, names) = (error.to_string(), shortened(waiting.into_iter().map(|one| one.name).collect()));
+        let problem = format!(
+            "{}; these nodes wait for their approval: {names}",
+            text.split("; ").next().unwrap_or_default()
+        );
+        let message = with_remedy(&problem, "run xsan-cli node approve --all");
+        *error = ApiError::Refused(Refusal { code: error.code(), object: error.object(), message });
+    }
 }
 
 pub async fn approve(

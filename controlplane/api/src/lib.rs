@@ -17,6 +17,7 @@ mod devices;
 pub mod dispatch;
 pub mod error;
 mod file_snapshots;
+pub mod growth;
 mod guests;
 pub mod internal;
 mod joins;

@@ -21,8 +21,6 @@ use xsan_trust::{Proof, pass};
 use super::Context;
 use crate::dispatch;
 
-const OPERATORS_GROUP: &str = "xsan";
-
 /// Serves until the task is dropped. A node that cannot have the socket runs without it.
 pub async fn serve(path: PathBuf, context: Context) {
     let served = async {
@@ -53,10 +51,7 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
 
 fn identify(stream: UnixStream) -> io::Result<Stream> {
     let user = stream.peer_cred()?;
-    let is_member = |group| user.gid() == group || accounts::groups_of_peer(&stream).contains(&group);
-    let is_operator = [0, accounts::own_uid()].contains(&user.uid())
-        || accounts::group(OPERATORS_GROUP).is_some_and(is_member);
-    let role = if is_operator { Role::Operator } else { Role::Stranger };
+    let role = if accounts::is_operator(&stream) { Role::Operator } else { Role::Stranger };
     Ok(Stream::local(stream, Proof::Local { name: accounts::user_name(user.uid()), role }))
 }
 

@@ -57,7 +57,7 @@ fn command(context: &Context, (id, term): (u64, u64), step: Step) -> Command {
         term,
         unix_ms: unix_ms(),
         request: xsan_common::host::random::number(),
-        default_replica_count: context.default_replica_count.into(),
+        default_replica_count: context.default_replica_count().into(),
         step: Some(step),
     };
     Command::ChangeMirror(command.into())

@@ -215,10 +215,18 @@ pub async fn export(
     request: proto::ExportVolumeRequest,
 ) -> Result<NvmeHostStatus, ApiError> {
     let id = context.named(&request.volume).await?;
+    let state = context.handle.state();
+    let host = state.nvme_host(&request.host).map_err(refused)?.id;
+    let was_read_only = state
+        .map()
+        .volumes
+        .get(&id)
+        .is_some_and(|volume| volume.exports().iter().any(|old| old.host == host && old.read_only));
     let export = ExportVolume {
         volume: id.0,
         host: request.host.clone(),
-        read_only: request.read_only,
+        read_only: request.read_only || was_read_only && !request.is_writable && !request.migrates,
+        migrates: request.migrates,
         uuid: new_uuid().to_vec(),
     };
     context.handle.propose_and_apply(Command::ExportVolume(export)).await?;

@@ -13,7 +13,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{Lineage, VolumeId};
 use xsan_protocol::map::Volume;
-use xsan_protocol::objects::is_internal;
+use xsan_protocol::objects::{describe_volume, is_internal};
 use xsan_protocol::policy::{Locality, Policy};
 use xsan_protocol::proto;
 
@@ -202,6 +202,9 @@ pub async fn set(
         let message = xsan_protocol::health::with_remedy(&refusal.message, remedy);
         return Err(ApiError::Refused(Refusal { message, ..refusal }));
     }
+    if !request.lowers_protection {
+        check_protection(&state, &command, replica_count != 0)?;
+    }
     if !context.handle.is_trial() {
         check_fit(context, &command).await?;
         let state = context.handle.state();
@@ -244,27 +247,8 @@ pub async fn plan_change(
 /// While the data cannot be counted, a move begins anyway. It then stops at the fill limit, and can be reversed.
 /// The copy of a clone cannot, so it is refused.
 pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiError> {
-    let begins_move = |before: &ClusterState| {
-        let mut after = before.clone();
-        after.apply(command);
-        after.map().moves.keys().any(|lineage| !before.map().moves.contains_key(lineage)).then_some(after)
-    };
-    if begins_move(&context.handle.state()).is_none() {
+    if fits(context, command).await? {
         return Ok(());
-    }
-    for _ in 0..COUNT_ATTEMPTS {
-        let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
-        let Some(after) = begins_move(&survey.state) else { return Ok(()) };
-        if let Some(refusal) = refuse_stopped_pool(&survey, &after) {
-            return Err(ApiError::Refused(refusal));
-        }
-        if usage.stored_bytes(Lineage(0)).is_some() {
-            let stored = |lineage| usage.stored(lineage).unwrap_or_default();
-            let moving = |lineage| usage.moving(after.map(), lineage).unwrap_or_default();
-            let refusal = refuse_too_large(&survey, &after, stored, moving);
-            return refusal.map_or(Ok(()), |refusal| Err(ApiError::Refused(refusal)));
-        }
-        tokio::time::sleep(COUNT_AGAIN).await;
     }
     if let Command::LeaveFamily(leave) = command {
         let state = context.handle.state();
@@ -274,6 +258,55 @@ pub async fn check_fit(context: &Context, command: &Command) -> Result<(), ApiEr
         return Err(ApiError::Refused(Refusal { code: Code::GroupInactive, object, message }));
     }
     tracing::warn!("a move begins without a check of its size, because some groups do not answer");
+    Ok(())
+}
+
+/// Like `check_fit`. Returns `false` if the data cannot be counted.
+pub async fn fits(context: &Context, command: &Command) -> Result<bool, ApiError> {
+    let begins_move = |before: &ClusterState| {
+        let mut after = before.clone();
+        after.apply(command);
+        after.map().moves.keys().any(|lineage| !before.map().moves.contains_key(lineage)).then_some(after)
+    };
+    if begins_move(&context.handle.state()).is_none() {
+        return Ok(true);
+    }
+    for _ in 0..COUNT_ATTEMPTS {
+        let (survey, usage) = tokio::join!(Survey::of_serving(context), Usage::count(context));
+        let Some(after) = begins_move(&survey.state) else { return Ok(true) };
+        if let Some(refusal) = refuse_stopped_pool(&survey, &after) {
+            return Err(ApiError::Refused(refusal));
+        }
+        if usage.stored_bytes(Lineage(0)).is_some() {
+            let stored = |lineage| usage.stored(lineage).unwrap_or_default();
+            let moving = |lineage| usage.moving(after.map(), lineage).unwrap_or_default();
+            let refusal = refuse_too_large(&survey, &after, stored, moving);
+            return refusal.map_or(Ok(true), |refusal| Err(ApiError::Refused(refusal)));
+        }
+        tokio::time::sleep(COUNT_AGAIN).await;
+    }
+    Ok(false)
+}
+
+/// Refuses a command that takes the encryption of a volume away, or replicas that the request does not name.
+pub fn check_protection(before: &ClusterState, command: &Command, names_count: bool) -> Result<(), ApiError> {
+    let Ok((after, _)) = before.tried(command) else { return Ok(()) };
+    let moves = after.map().moves.iter().filter(|(lineage, _)| !before.map().moves.contains_key(*lineage));
+    for (lineage, one) in moves {
+        let is_moved = |volume: &&Volume| one.marks.is_none() || after.map().volumes[&volume.id].is_leaving;
+        let Some(volume) = before.map().volumes.of_lineage(*lineage).find(is_moved) else { continue };
+        let (from, to) = (&before.map().pools[&volume.pool], &after.map().pools[&one.pool]);
+        let loss = if from.encrypted && !to.encrypted {
+            "its encryption".to_owned()
+        } else if to.replica_count < from.replica_count && !names_count {
+            format!("{} of its {} replicas", from.replica_count - to.replica_count, from.replica_count)
+        } else {
+            continue;
+        };
+        let object = describe_volume(&volume.name);
+        let message = format!("with this policy, {object} would lose {loss}");
+        return Err(ApiError::Refused(Refusal { code: Code::ProtectionLowered, object, message }));
+    }
     Ok(())
 }
 

@@ -129,6 +129,16 @@ pub async fn secure(
         allowed.network = parse_network(&allowed.network).ok_or_else(invalid)?.to_string();
     }
     let state = newest(context).await;
+    let wanted = Roster {
+        users: state.roster().users.clone(),
+        networks: request.networks.clone(),
+        ..Roster::default()
+    };
+    for new in
+        wanted.tenant_prefixes().filter(|prefix| !state.roster().tenant_prefixes().any(|old| old == *prefix))
+    {
+        super::users::check_overlap(new, wanted.tenant_prefixes().filter(|other| *other != new))?;
+    }
     if request.nodes.is_empty() {
         request.nodes = state.map().nodes.keys().map(|node| node.0).collect();
     }

@@ -300,6 +300,9 @@ async fn separate(
     let volume = context.volume_id(&request.name).await?;
     let command = Command::LeaveFamily(LeaveFamily { volume: volume.0, policy: request.policy });
     let before = context.handle.state();
+    if !request.lowers_protection {
+        super::policy::check_protection(&before, &command, false)?;
+    }
     let was_leaving = before.map().volumes.get(&volume).is_some_and(|volume| volume.is_leaving);
     if !was_leaving && !before.catalog().quotas.is_empty() {
         let mut after = (*before).clone();

@@ -146,7 +146,7 @@ pub async fn create_file_system(
             file_system: Some(request.clone()),
             created_unix_ms: unix_ms(),
             request: random::number(),
-            default_replica_count: context.default_replica_count.into(),
+            default_replica_count: context.default_replica_count().into(),
             stores_max,
         })
     };
@@ -196,6 +196,9 @@ pub async fn set_policy(
     // The present policy changes nothing for the other buckets.
     let related = related || status(&state, kind, &name)?.policy == policy;
     let command = Command::SetStorePolicy(SetStorePolicy { store, policy, related });
+    if !request.lowers_protection {
+        policy::check_protection(&state, &command, false)?;
+    }
     let snapshots = policy::expiring(&state, &command, &delete_snapshots);
     if context.handle.is_trial() {
         let (_, moves) = policy::plan_moves(context, &state, &command).await?;

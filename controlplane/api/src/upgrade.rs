@@ -31,10 +31,10 @@ pub fn check_level(state: &ClusterState, level: FeatureLevel, what: &str) -> Res
 }
 
 /// # Errors
-/// 120 `UpgradeUnfinished`: a node cannot follow, or joined meanwhile.
+/// 120 `UpgradeUnfinished`: a node cannot follow, or joined meanwhile. 141 `OpenNotChosen`.
 pub async fn finish(
     context: &Context,
-    _: proto::FinishUpgradeRequest,
+    request: proto::FinishUpgradeRequest,
 ) -> Result<proto::FinishUpgradeReply, ApiError> {
     let survey = Survey::take(context).await;
     let level = next_level(&survey);
@@ -42,6 +42,16 @@ pub async fn finish(
         let nodes = lacking(&survey);
         if !nodes.is_empty() {
             return Err(ApiError::UpgradeUnfinished { level, nodes });
+        }
+        if !survey.state.roster().is_secure() && !request.stays_open {
+            let problem = "the cluster is open, so anyone who reaches a node can read and delete everything";
+            let remedy = match survey.state.feature_level() >= FeatureLevel::SECURITY {
+                true => "run xsan-cli cluster secure first, or add --stay-open",
+                false => "add --stay-open, and then run xsan-cli cluster secure",
+            };
+            let (object, message) =
+                ("cluster".to_owned(), xsan_protocol::health::with_remedy(problem, remedy));
+            return Err(ApiError::Refused(Refusal { code: Code::OpenNotChosen, object, message }));
         }
         let nodes = survey.state.map().nodes.keys().map(|node| node.0).collect();
         context

@@ -3,11 +3,14 @@
 use std::time::SystemTime;
 
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_runtime::security::address_of;
+use xsan_protocol::error::Code;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::proto::change_roster::{AddUserKey, Change};
-use xsan_protocol::proto::{self, Role, User, UserCertificate, UserKey};
+use xsan_protocol::proto::{self, Rights, Role, StoreKind, User, UserCertificate, UserKey};
+use xsan_protocol::roster::prefixes_overlap;
 use xsan_rpc::Admission;
 use xsan_trust::{Caller, Proof, PublicKey, certificates, pass};
 
@@ -16,6 +19,7 @@ use super::client_addresses::for_credentials;
 use super::error::ApiError;
 use super::security::{PROCESSES_WAIT, authority_key, change, secure_state, spread};
 use crate::dispatch::handlers;
+use crate::observe::plans::shortened;
 
 handlers! {
     GetAuthority => |node, _| Ok(authority(node));
@@ -58,12 +62,67 @@ async fn certify(
     })
 }
 
+fn prefix_taken(prefix: &str, message: String) -> ApiError {
+    ApiError::Refused(Refusal { code: Code::PrefixTaken, object: format!("prefix {prefix}"), message })
+}
+
+/// Refuses a new prefix by which one tenant would own names of another.
+pub fn check_overlap<'a>(prefix: &str, others: impl Iterator<Item = &'a str>) -> Result<(), ApiError> {
+    let others = Vec::from_iter(others);
+    match others.iter().find(|other| prefixes_overlap(prefix, other)).filter(|_| !others.contains(&prefix)) {
+        Some(other) => {
+            let problem = format!(
+                "the prefixes {prefix} and {other} overlap, so one tenant could use and delete the data of the other"
+            );
+            Err(prefix_taken(
+                prefix,
+                with_remedy(
+                    &problem,
+                    "choose a prefix that neither begins with that of a tenant, nor is its beginning",
+                ),
+            ))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Refuses a new tenant that would own existing names.
+fn check_unused(state: &ClusterState, rights: &Rights) -> Result<(), ApiError> {
+    let catalog = state.catalog();
+    let volumes =
+        state.map().volumes.with_prefix(rights.prefix.clone()).filter(|volume| volume.snapshot_of.is_none());
+    let file_systems =
+        catalog.stores.iter().filter(|store| store.kind() == StoreKind::Files && !store.is_snapshot());
+    let all = (volumes.map(|volume| ("volume", &volume.name)))
+        .chain(catalog.buckets.iter().map(|bucket| ("bucket", &bucket.name)))
+        .chain(file_systems.map(|store| ("file system", &store.name)))
+        .chain(catalog.keys.iter().map(|key| ("key", &key.name)))
+        .chain(state.nvme().hosts.iter().map(|host| ("NVMe host", &host.name)));
+    let owned = Vec::from_iter(
+        all.filter(|(_, name)| rights.covers(name)).map(|(noun, name)| format!("{noun} {name}")),
+    );
+    if owned.is_empty() || rights.prefix.is_empty() {
+        return Ok(());
+    }
+    let problem =
+        format!("a tenant with the prefix {} could use and delete {}", rights.prefix, shortened(owned));
+    Err(prefix_taken(&rights.prefix, with_remedy(&problem, "choose another prefix, or add --hand-over")))
+}
+
 pub async fn create(
     context: &Context,
     request: proto::CreateUserRequest,
 ) -> Result<UserCertificate, ApiError> {
-    let (state, proto::CreateUserRequest { name, rights, public_key }) =
+    let (state, proto::CreateUserRequest { name, rights, public_key, hands_over }) =
         (secure_state(context).await?, request);
+    if let Some(own) =
+        rights.as_ref().filter(|rights| rights.role() == Role::Tenant && state.roster().user(&name).is_none())
+    {
+        check_overlap(&own.prefix, state.roster().tenant_prefixes())?;
+        if !hands_over && !state.roster().tenant_prefixes().any(|other| other == own.prefix) {
+            check_unused(&state, own)?;
+        }
+    }
     let add = |key| {
         Change::AddUser(User { name: name.clone(), rights, keys: vec![key], created_unix_ms: unix_ms() })
     };
@@ -113,10 +172,11 @@ pub async fn delete(
     let state = secure_state(context).await?;
     let keys = state.catalog().keys.iter().filter(|key| key.user == name);
     let access_keys = keys.map(|key| key.name.clone()).collect();
+    let nvme_hosts = state.hosts_ending_with(name);
     change(context, Change::RemoveUser(find(&state, name)?)).await?;
     let silent_nodes = spread(context).await;
     tokio::time::sleep(PROCESSES_WAIT).await;
-    Ok(proto::DeleteUserReply { access_keys, silent_nodes })
+    Ok(proto::DeleteUserReply { access_keys, silent_nodes, nvme_hosts })
 }
 
 /// Needs no other node, so operators can inspect a cluster without a quorum.

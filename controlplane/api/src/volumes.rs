@@ -57,14 +57,17 @@ pub async fn create(
 
 /// Checks a request for a new volume, and adds the values that this node chooses.
 pub fn new_volume(context: &Context, request: proto::CreateVolumeRequest) -> Result<NewVolume, ApiError> {
-    let (state, default_replica_count) = (context.handle.state(), context.default_replica_count);
+    let (state, default_replica_count) = (context.handle.state(), context.default_replica_count());
     let level = state.feature_level();
     if request.access != Access::default().to_message() {
         upgrade::check_level(&state, FeatureLevel::POLICIES, "volumes can be exclusive")?;
     }
     let invalid = |field| ApiError::Invalid { field, object: format!("volume {}", request.name) };
     let durability = Durability::from_message(request.durability).ok_or_else(|| invalid("durability"))?;
-    let access = Access::from_message(request.access).ok_or_else(|| invalid("access"))?;
+    let access = match Access::from_message(request.access).ok_or_else(|| invalid("access"))? {
+        Access::Any if !request.access_is_given => state.default_access(),
+        access => super::access::supported(&state, access)?,
+    };
     let replica_count = match u8::try_from(request.replica_count) {
         // Nodes of older releases know only this number.
         Ok(0) if level < FeatureLevel::POLICIES => default_replica_count,

@@ -34,7 +34,7 @@ const DESCRIBE_WAIT: Duration = Duration::from_secs(2);
 /// A client that opens a volume.
 #[derive(Clone, Debug)]
 pub struct Opener {
-    program: Program,
+    pub(super) program: Program,
     owner: String,
     /// Whether it has asked to write. An open over NBD does not show that.
     writes: bool,
@@ -204,7 +204,9 @@ impl Guests {
             _ if volume.snapshot_of.is_some() => HoldMode::Read,
             Access::Exclusive => HoldMode::Exclusive,
             Access::Shared => HoldMode::Shared,
-            Access::Any => timeout(DESCRIBE_WAIT, described).await.ok().flatten().unwrap_or(HoldMode::Shared),
+            Access::Any | Access::OneWriter => {
+                timeout(DESCRIBE_WAIT, described).await.ok().flatten().unwrap_or(HoldMode::Shared)
+            }
         };
         self.hold_for(qemu, mode)
     }

@@ -20,6 +20,7 @@ mod admit;
 pub mod disks;
 mod findings;
 pub mod freeze;
+mod given;
 mod holds;
 pub mod libvirt;
 pub mod messages;
@@ -73,6 +74,7 @@ pub struct Guests {
     recorded: watch::Sender<Instant>,
     findings: Arc<findings::Findings>,
     enlarged: Arc<resize::Enlarged>,
+    plugging: given::Plugging,
 }
 
 /// The host as libvirt has described it.
@@ -98,7 +100,18 @@ impl Guests {
     pub fn new(handle: RaftHandle, link: Arc<Link>, nodes: Nodes, data_dir: PathBuf) -> Self {
         let (reports, refresh, findings) = (watch::Sender::new(None), Arc::default(), Arc::default());
         let recorded = watch::Sender::new(Instant::now());
-        Self { handle, link, nodes, data_dir, reports, refresh, recorded, findings, enlarged: Arc::default() }
+        Self {
+            handle,
+            link,
+            nodes,
+            data_dir,
+            reports,
+            refresh,
+            recorded,
+            findings,
+            enlarged: Arc::default(),
+            plugging: given::Plugging::default(),
+        }
     }
 
     /// Starts the tasks that follow the guests.

@@ -16,6 +16,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::attach::{Claim, is_owned_by_other};
+use xsan_control_core::state::clients::is_connected;
 use xsan_control_core::state::command::ClientOfVolume;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::{FencingToken, NodeId, VolumeId};
@@ -40,6 +41,8 @@ struct Inner {
     open: BTreeSet<VolumeId>,
     /// Names of volumes that are being opened. Each status replaces this list.
     opening: BTreeSet<String>,
+    /// The numbers of the writers that have sessions. Each status replaces this list too.
+    writers: BTreeSet<u64>,
     detaching: Option<VolumeId>,
     /// Volumes whose sessions the data process has ended because it stops.
     cut_off: BTreeSet<VolumeId>,
@@ -48,7 +51,7 @@ struct Inner {
 }
 
 /// A change that the cluster state needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Due {
     Attach {
         name: String,
@@ -59,6 +62,8 @@ pub enum Due {
         /// The token of this node's attachment.
         token: FencingToken,
     },
+    /// The last writing session of an owner has ended, while other clients keep the volume open.
+    EndWriter(ClientOfVolume),
 }
 
 impl Default for Attachments {
@@ -96,11 +101,16 @@ impl Attachments {
         }
         inner.open = open;
         inner.opening = status.opening_volumes.iter().cloned().collect();
+        inner.writers = status.writers.iter().copied().collect();
         self.changed.notify_one();
     }
 
     pub fn on_open(&self, name: &str) {
         self.lock().opening.insert(name.to_owned());
+    }
+
+    pub fn on_writer(&self, writer: u64) {
+        self.lock().writers.insert(writer);
     }
 
     /// `is_stopping`: the data process has ended the sessions itself.
@@ -148,6 +158,20 @@ impl Attachments {
         if let Some((volume, token)) = stale.find_map(|volume| Some((volume.id, volume.token_for(node)?))) {
             inner.detaching = Some(volume);
             return Some(Due::Detach { volume, token });
+        }
+        for volume in inner.attached.iter().map(|id| &volumes[id]) {
+            let has_ended = |client: &&proto::VolumeClient| {
+                client.writer != 0
+                    && client.node == node.0
+                    && is_connected(volume, client)
+                    && !inner.writers.contains(&client.writer)
+            };
+            if let Some(ended) = state.clients().of(volume.id).iter().find(has_ended) {
+                return Some(Due::EndWriter(ClientOfVolume {
+                    volume: volume.id.0,
+                    client: Some(ended.clone()),
+                }));
+            }
         }
         if state.feature_level() >= FeatureLevel::POLICIES {
             // The data process ends the sessions of volumes that are not attached to its node.

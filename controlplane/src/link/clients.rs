@@ -51,7 +51,7 @@ impl LinkServer {
         opener: &Opener,
         owner: String,
     ) -> Option<VolumeClient> {
-        let is_of_pool = open.name.contains('/') && open.tcp_ends.is_empty();
+        let is_of_pool = open.name.contains('/') && open.tcp_ends.is_empty() && open.writer == 0;
         let is_plain = !open.name.contains('@') && !is_internal(&open.name) && !is_of_pool;
         if !is_plain || !opener.is_other_program() || is_of_work(&owner) {
             return None;

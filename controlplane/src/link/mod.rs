@@ -13,3 +13,4 @@ mod peers;
 pub mod pidfd;
 pub mod server;
 mod sessions;
+mod writers;

@@ -350,6 +350,7 @@ impl LinkServer {
                 Body::OpenVolume(open) => {
                     let waiting = WaitingOpen::new(request_id, open);
                     attachments.on_open(&waiting.name);
+                    attachments.on_writer(waiting.writer);
                     if let Err(error) = opens.try_send(waiting) {
                         let answer = link_error(Code::Busy, format!("volume {}", error.into_inner().name));
                         let answer = LinkMessage { request_id, body: Some(answer) };

@@ -47,16 +47,28 @@ const PEER_WAIT_MARGIN: Duration = Duration::from_secs(1);
 pub struct WaitingOpen {
     request_id: u64,
     pub name: String,
-    owner: String,
+    pub owner: String,
     pub pid: u32,
     pub tcp_ends: Vec<String>,
+    /// See `proto::OpenVolume`.
+    pub writer: u64,
+    is_unprivileged: bool,
     deadline: Instant,
 }
 
 impl WaitingOpen {
     pub fn new(request_id: u64, open: proto::OpenVolume) -> Self {
-        let proto::OpenVolume { name, owner, pid, tcp_ends } = open;
-        Self { request_id, name, owner, pid, tcp_ends, deadline: Instant::now() + OPEN_WAIT }
+        let proto::OpenVolume { name, owner, pid, tcp_ends, writer, is_unprivileged } = open;
+        Self {
+            request_id,
+            name,
+            owner,
+            pid,
+            tcp_ends,
+            writer,
+            is_unprivileged,
+            deadline: Instant::now() + OPEN_WAIT,
+        }
     }
 
     /// Whether the client is a program on this host, and no task. Only such clients have a process.
@@ -80,7 +92,11 @@ async fn answer_by(
                 [Code::TaskRunning, Code::VolumeIncomplete, Code::TaskEnded].contains(&refusal.code);
             let message = match refusal.code {
                 // The SDK reads the number, and then gives up.
-                code @ (Code::ClientOutdated | Code::Standby | Code::MirrorRefused | Code::PeerAwaited) => {
+                code @ (Code::Denied
+                | Code::ClientOutdated
+                | Code::Standby
+                | Code::MirrorRefused
+                | Code::PeerAwaited) => {
                     format!("error {} {}: {}", code.number(), code.name(), refusal.message)
                 }
                 _ if is_of_task || has_holds() => refusal.message,
@@ -128,6 +144,13 @@ impl LinkServer {
     }
 
     async fn open(&self, open: WaitingOpen, incarnation: Incarnation, attachments: &Attachments) -> Body {
+        if open.writer != 0 {
+            let admitted = async {
+                self.admit_writer(&open, incarnation, attachments).await?;
+                Ok(Body::GuestAdmitted(proto::GuestAdmitted {}))
+            };
+            return answer_by(open.deadline, &open.name, || true, admitted).await;
+        }
         let opened = async {
             // Only connections to the Unix socket have a process.
             if (is_internal(&open.name) || open.owner.starts_with(MIRROR_OWNER)) && open.pid == 0 {
@@ -135,8 +158,11 @@ impl LinkServer {
                     StateError::VolumeNotFound { name: open.name.clone() }.into(),
                 ));
             }
-            self.await_peer(&open).await?;
             let opener = Opener::new(open.pid, self.owner(&open.owner));
+            if open.is_unprivileged {
+                self.guests.check_given(&open.name, &opener).await?;
+            }
+            self.await_peer(&open).await?;
             let is_unknown = !self.guests.knows(&opener);
             if is_unknown {
                 self.guests
@@ -159,6 +185,8 @@ impl LinkServer {
             self.guests.admit(self.handle.for_real().await, volume.id, &opener).await?;
             if is_unknown {
                 self.guests.refuse_second_start(&volume, &open.owner).await?;
+            } else {
+                self.refuse_guest_beside_writer(&volume).await?;
             }
             if let Some(client) = client {
                 self.record_client(&volume, client, attachments).await?;
@@ -236,18 +264,10 @@ impl LinkServer {
         if let Some(volume) = known().filter(|volume| is_attached(volume) && attachments.is_open(volume.id)) {
             return Ok(volume);
         }
-        let volume = name.clone();
         let command = if is_old {
-            Command::Attach(Attach { volume, node: node.0, incarnation: incarnation.0 })
+            Command::Attach(Attach { volume: name.clone(), node: node.0, incarnation: incarnation.0 })
         } else {
-            let is_local = open.is_local();
-            Command::Open(Open {
-                volume,
-                node: node.0,
-                incarnation: incarnation.0,
-                owner: owner.clone(),
-                is_local,
-            })
+            self.open_command(open, incarnation)
         };
         match self.handle.propose_and_apply(command).await? {
             Reply::Volume(volume) => Ok(*volume),
@@ -256,8 +276,18 @@ impl LinkServer {
         }
     }
 
+    pub(super) fn open_command(&self, open: &WaitingOpen, incarnation: Incarnation) -> Command {
+        Command::Open(Open {
+            volume: open.name.clone(),
+            node: self.handle.node().0,
+            incarnation: incarnation.0,
+            owner: self.owner(&open.owner),
+            is_local: open.is_local(),
+        })
+    }
+
     /// Waits for the end of an open that had to wait.
-    async fn wait_for_claim(&self, name: &str, owner: &str) -> Result<Volume, ProposeError> {
+    pub(super) async fn wait_for_claim(&self, name: &str, owner: &str) -> Result<Volume, ProposeError> {
         let node = self.handle.node();
         let mut state = self.handle.watch_state();
         let is_over = |state: &Arc<ClusterState>| {
@@ -280,14 +310,11 @@ impl LinkServer {
     }
 
     /// The owner of a volume that a client opens. Clients on a node's host belong to that node.
-    fn owner(&self, given: &str) -> String {
+    pub(super) fn owner(&self, given: &str) -> String {
         let state = self.handle.state();
         let own = self.handle.node();
         match given.parse::<IpAddr>() {
-            Ok(address) if !address.is_loopback() => {
-                let node = state.map().nodes.values().find(|node| node.address == address);
-                node.map_or_else(|| given.to_owned(), |node| node.name.clone())
-            }
+            Ok(address) if !address.is_loopback() => state.host_at(address),
             Err(_) if !given.is_empty() => given.to_owned(),
             _ => state.map().nodes.get(&own).map_or_else(|| own.to_string(), |node| node.name.clone()),
         }
@@ -314,6 +341,9 @@ impl LinkServer {
                         };
                         attachments.end_detach();
                         result
+                    }
+                    Some(Due::EndWriter(writer)) => {
+                        self.handle.propose_and_apply(Command::ForgetClient(writer)).await.map(drop)
                     }
                     Some(Due::Attach { name }) => {
                         tracing::warn!(%name, "an open volume is not attached; attaching it again");

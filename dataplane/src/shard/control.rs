@@ -86,11 +86,13 @@ pub struct Control {
     tenants: Arc<Tenants>,
     next_number: u64,
     opens: HashMap<u64, Open>,
-    /// Unanswered requests to admit a guest: the shard that asked, and its number for the request.
+    /// Unanswered requests to admit a guest or a writer: the shard that asked, and its number for the request.
     admissions: HashMap<u64, (ShardIndex, u64)>,
     /// Number of open sessions of each volume, on all shards. Every status reports the volumes.
     /// The control process may have restarted since the last one.
     sessions: BTreeMap<VolumeId, u32>,
+    /// For each volume and owner with writing sessions: its `OpenVolume::writer`, and the count of these sessions.
+    writers: BTreeMap<(VolumeId, String), (u64, u32)>,
     /// The process stops. It then ends the sessions itself, and their clients may come back.
     pub is_stopping: bool,
     questions: HashMap<u64, PendingQuestion>,
@@ -112,6 +114,11 @@ pub struct Control {
     keys: Option<proto::KeyStatus>,
 }
 
+fn open_volume(name: String, Opener { owner, pid, tcp_ends, is_unprivileged }: Opener, writer: u64) -> Body {
+    let tcp_ends = tcp_ends.iter().map(ToString::to_string).collect();
+    Body::OpenVolume(proto::OpenVolume { name, owner, pid, tcp_ends, writer, is_unprivileged })
+}
+
 impl Control {
     pub fn new(
         link: LinkSender,
@@ -131,6 +138,7 @@ impl Control {
             opens,
             admissions: HashMap::new(),
             sessions,
+            writers: BTreeMap::new(),
             is_stopping: false,
             questions,
             sweeps: HashMap::new(),
@@ -180,12 +188,24 @@ impl Control {
     /// Handles a message that only shard 0 accepts.
     pub fn on_message(&mut self, from: ShardIndex, message: Message) -> Outcome {
         match message {
-            Message::Open { number, name, opener: Opener { owner, pid, tcp_ends } } => {
+            Message::Open { number, name, opener } => {
                 let request_id = self.number();
                 self.opens.insert(request_id, Open { shard: from, number, name: name.clone() });
-                let tcp_ends = tcp_ends.iter().map(ToString::to_string).collect();
-                return self
-                    .request(request_id, Body::OpenVolume(proto::OpenVolume { name, owner, pid, tcp_ends }));
+                return self.request(request_id, open_volume(name, opener, 0));
+            }
+            Message::CountWriter { volume, owner, begins } => {
+                return self.count_writer((volume, owner), begins);
+            }
+            Message::AdmitWriter { number, volume, opener } => {
+                let request_id = self.number();
+                self.admissions.insert(request_id, (from, number));
+                let writer = self.writers.get(&(volume, opener.owner.clone()));
+                return match self.map.volumes.get(&volume).zip(writer) {
+                    Some((volume, (writer, _))) => {
+                        self.request(request_id, open_volume(volume.name.clone(), opener, *writer))
+                    }
+                    None => self.refused(request_id, Code::VolumeNotFound.into()),
+                };
             }
             Message::Admit { number, volume, pid } => {
                 let request_id = self.number();
@@ -424,8 +444,21 @@ impl Control {
         }
     }
 
+    /// The next status ends the right of an owner without writing sessions. The clients of a stopping process keep theirs.
+    fn count_writer(&mut self, key: (VolumeId, String), begins: bool) -> Outcome {
+        let unused = self.number();
+        let (_, count) = self.writers.entry(key.clone()).or_insert((unused, 0));
+        *count = if begins { *count + 1 } else { *count - 1 };
+        if *count > 0 || self.is_stopping {
+            return Outcome::Nothing;
+        }
+        self.writers.remove(&key);
+        self.ask_status()
+    }
+
     fn add_sessions(&self, status: &mut proto::DataStatus) {
         status.is_stopping = self.is_stopping;
+        status.writers = self.writers.values().map(|(writer, _)| *writer).collect();
         status.open_volumes = self.sessions.keys().map(|volume| volume.0).collect();
         status.opening_volumes = self.opens.values().map(|open| open.name.clone()).collect();
     }

@@ -71,6 +71,18 @@ pub enum Message {
         result: Result<(), Refusal>,
     },
     Close(VolumeId),
+    /// To shard 0: a session of an owner begins to write, or ends.
+    CountWriter {
+        volume: VolumeId,
+        owner: String,
+        begins: bool,
+    },
+    /// To shard 0, after `CountWriter`: ask the control plane for the right to write. The answer is `Admitted`.
+    AdmitWriter {
+        number: u64,
+        volume: VolumeId,
+        opener: Opener,
+    },
     /// From shard 0: end the sessions of the volume whose clients have closed their connections.
     /// Another client waits for this before it can use the volume.
     Sweep {

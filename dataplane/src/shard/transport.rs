@@ -79,6 +79,33 @@ impl Transport for ShardTransport {
         Box::pin(open(self.handle.clone(), self.opens.clone(), wanted, IO_TIMEOUT))
     }
 
+    fn begin_writing(&self, volume: VolumeId, opener: Opener) -> Decision<()> {
+        let (handle, admissions) = (self.handle.clone(), self.admissions.clone());
+        let counted = Message::CountWriter { volume, owner: opener.owner.clone(), begins: true };
+        handle.push(Event::SendMessage(ShardIndex(0), counted));
+        let tries = async move {
+            loop {
+                let ((number, call), opener) = (admissions.start(()), opener.clone());
+                handle
+                    .push(Event::SendMessage(ShardIndex(0), Message::AdmitWriter { number, volume, opener }));
+                match call.await? {
+                    Err(refusal) if refusal.code.retry() != Retry::Never => {
+                        monoio::time::sleep(OPEN_RETRY).await
+                    }
+                    result => return result,
+                }
+            }
+        };
+        Box::pin(async {
+            monoio::time::timeout(IO_TIMEOUT, tries).await.unwrap_or(Err(Code::Timeout.into()))
+        })
+    }
+
+    fn end_writing(&self, volume: VolumeId, owner: &str) {
+        let ended = Message::CountWriter { volume, owner: owner.to_owned(), begins: false };
+        self.handle.push(Event::SendMessage(ShardIndex(0), ended));
+    }
+
     fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()> {
         let (number, call) = self.admissions.start(());
         self.handle.push(Event::SendMessage(ShardIndex(0), Message::Admit { number, volume, pid }));

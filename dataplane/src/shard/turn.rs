@@ -591,6 +591,8 @@ impl Shard {
             | Message::VolumeFlushed { .. }
             | Message::Open { .. }
             | Message::Admit { .. }
+            | Message::CountWriter { .. }
+            | Message::AdmitWriter { .. }
             | Message::Close(_)
             | Message::Swept(_)
             | Message::Usage(_)

@@ -90,6 +90,9 @@ pub trait Transport {
     fn node(&self) -> NodeId;
     /// Attaches a volume by name, through the control plane.
     fn open(&self, name: &str, opener: Opener) -> Decision<Volume>;
+    /// Counts a writing session of the opener's owner, and asks the control plane for its right.
+    fn begin_writing(&self, volume: VolumeId, opener: Opener) -> Decision<()>;
+    fn end_writing(&self, volume: VolumeId, owner: &str);
     /// Asks the control plane whether a process may connect to the volume's socket for virtual machines.
     fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()>;
     fn close(&self, volume: VolumeId);
@@ -687,6 +690,14 @@ impl Volumes for VolumeClient {
         Ok(export(&volume, token))
     }
 
+    async fn begin_writing(&self, volume: VolumeId, opener: &Opener) -> Result<(), Refusal> {
+        self.transport.begin_writing(volume, opener.clone()).await
+    }
+
+    fn end_writing(&self, volume: VolumeId, owner: &str) {
+        self.transport.end_writing(volume, owner);
+    }
+
     async fn admit_guest(&self, volume: VolumeId, pid: u32) -> Result<(), Refusal> {
         if self.transport.map().feature_level < FeatureLevel::HOLDS {
             return Ok(());
@@ -715,7 +726,8 @@ impl Volumes for VolumeClient {
     fn present(&self, volume: VolumeId) -> Option<Present> {
         let map = self.transport.map();
         let volume = map.volumes.get(&volume)?;
-        Some(Present { size_bytes: volume.size_bytes, limits: volume.limits })
+        let has_one_writer = volume.access == Access::OneWriter;
+        Some(Present { size_bytes: volume.size_bytes, limits: volume.limits, has_one_writer })
     }
 
     fn tenant(&self, volume: VolumeId) -> Option<Rc<Tenant>> {

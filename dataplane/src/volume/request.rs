@@ -214,6 +214,8 @@ pub struct Opener {
     pub pid: u32,
     /// The addresses of a client on TCP: its own, then that of the gateway.
     pub tcp_ends: Vec<std::net::SocketAddr>,
+    /// It uses `nbd.sock`, and is no operator of this host.
+    pub is_unprivileged: bool,
 }
 
 /// Why a client may not use a volume.
@@ -242,6 +244,8 @@ impl From<Code> for Refusal {
 pub struct Present {
     pub size_bytes: u64,
     pub limits: Limits,
+    /// A client needs `Volumes::begin_writing` before its first change.
+    pub has_one_writer: bool,
 }
 
 /// The volumes of the cluster as gateways see them. Implemented by `volume`, and by the gateways' tests.
@@ -268,6 +272,20 @@ pub trait Volumes: Clone + 'static {
     /// # Errors
     /// 304 `VolumeNotFound`, 306 `VolumeAttached`, 104 `NoQuorum`, 5 `Timeout`.
     fn open(&self, name: &str, opener: Opener) -> impl Future<Output = Result<Export, Refusal>>;
+
+    /// Lets the owner of a client write to a volume that the client has open. Each call needs one `end_writing`, whatever its result.
+    ///
+    /// # Errors
+    /// 306 `VolumeAttached`: another owner writes. 104 `NoQuorum`, 5 `Timeout`.
+    fn begin_writing(
+        &self,
+        _volume: VolumeId,
+        _opener: &Opener,
+    ) -> impl Future<Output = Result<(), Refusal>> {
+        async { Ok(()) }
+    }
+
+    fn end_writing(&self, _volume: VolumeId, _owner: &str) {}
 
     /// Asks whether the process `pid` may connect to the volume's socket for virtual machines.
     ///

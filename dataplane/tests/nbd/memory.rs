@@ -244,7 +244,7 @@ impl Volumes for MemoryVolumes {
         let shared = &self.volume(volume).shared;
         let size_bytes = shared.size_bytes.load(Ordering::Relaxed);
         let limits = Limits { iops_max: shared.iops_max.load(Ordering::Relaxed), ..Limits::default() };
-        (size_bytes > 0).then_some(Present { size_bytes, limits })
+        (size_bytes > 0).then_some(Present { size_bytes, limits, has_one_writer: false })
     }
 
     fn observe_limited(&self, volume: VolumeId, ns: u64) {

@@ -316,7 +316,7 @@ class ExportTests(Case):
             self.exports.attach(self.volume, connector)
         foreign = self.connector("backup")
         ADMIN.run("nvme", "host", "add", self.prefix + "backup", "--nqn", foreign["nqn"])
-        ADMIN.run("nvme", "export", self.volume, "--host", self.prefix + "backup")
+        ADMIN.run("nvme", "export", self.volume, "--host", self.prefix + "backup", "--read-only")
         self.exports.detach(self.volume, None, lambda: connectors)
         self.exports.detach(self.volume, foreign)
         self.assertEqual(self.info("a")["nvme_hosts"], [self.prefix + "backup"])

@@ -150,7 +150,7 @@ sub start_host {
             exec sleep infinity' &
         END
     wait_until("host pve$host", sub { -s "/usr/hosts/pve$host/pid" });
-    my $first_start = '--init-cluster --secure';
+    my $first_start = '--init-cluster';
     if ($host > 1) {
         on(1, "xsan-cli token create --out /usr/hosts/pve$host/token");
         $first_start = "--join-cluster --join-address 10.0.0.1:8080 --token-file /usr/hosts/pve$host/token";

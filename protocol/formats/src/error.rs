@@ -129,6 +129,9 @@ errors! {
     138 LinkBroken          Never   "a node cannot reach a port of another node with full-size packets" "open the ports in the firewalls, and give all hosts and switches the same MTU; then run xsan-cli network check";
     139 PeerTokenInvalid    Never   "the token is damaged, used or expired, or is no token for a peer" "make a new one on the other cluster with xsan-cli peer token";
     140 PeerSilent          Never   "the other cluster does not answer, or does not know this one" "check the network with xsan-cli peer list; if that site is lost, use xsan-cli mirror promote --force";
+    141 OpenNotChosen       Never   "the cluster is open, so anyone who reaches it can read and delete everything" "run xsan-cli cluster secure; to accept that danger, give --open to xsan-node, or --stay-open to cluster upgrade finish";
+    142 ProtectionLowered   Never   "the new policy has fewer replicas than the data has now, or no encryption" "choose another policy, or give --lower-protection";
+    143 PrefixTaken         Never   "the prefix of a tenant overlaps that of another, or covers names that exist" "choose another prefix; to give the existing names to a new tenant, add --hand-over";
 
     200 StoreNotFormatted   Never   "the device contains no store" "correct the path; when a node starts, it formats empty devices, and other devices only if --force-format names them";
     201 DeviceInUse         Never   "the device contains other data, or a store that this node cannot use: of another cluster or node, damaged, or without its second device" "correct the path, or erase the device with --force-format PATH at the start of the node, or with that option of xsan-cli device add; all data on the device that the message names is then lost";

@@ -271,6 +271,8 @@ pub enum Access {
     Shared,
     /// Only one owner, from any number of connections.
     Exclusive,
+    /// Any client reads, and one owner at a time writes. New volumes have it from feature level `SAFE_DEFAULTS` on.
+    OneWriter,
 }
 
 /// Limits of the I/O of one volume. Zero means no limit.
@@ -312,6 +314,7 @@ impl Access {
             proto::Access::Any => Self::Any,
             proto::Access::Shared => Self::Shared,
             proto::Access::Exclusive => Self::Exclusive,
+            proto::Access::OneWriter => Self::OneWriter,
         })
     }
 
@@ -320,6 +323,7 @@ impl Access {
             Self::Any => proto::Access::Any as i32,
             Self::Shared => proto::Access::Shared as i32,
             Self::Exclusive => proto::Access::Exclusive as i32,
+            Self::OneWriter => proto::Access::OneWriter as i32,
         }
     }
 }

@@ -93,8 +93,8 @@ impl NvmeExport {
     }
 
     pub fn without_path(&self) -> Self {
-        let Self { host, read_only, is_used, lost_in, number, was_writable, .. } = *self;
-        Self { host, read_only, is_used, lost_in, number, was_writable, ..Self::default() }
+        let Self { host, read_only, is_used, lost_in, number, was_writable, is_migrating, .. } = *self;
+        Self { host, read_only, is_used, lost_in, number, was_writable, is_migrating, ..Self::default() }
     }
 
     /// The token of its path, once no earlier path can write any more.

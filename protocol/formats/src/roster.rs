@@ -60,7 +60,33 @@ pub fn prefixes_overlap(one: &str, other: &str) -> bool {
     one != other && !one.is_empty() && !other.is_empty() && (one.starts_with(other) || other.starts_with(one))
 }
 
+/// The code that a waiting node prints, and an operator compares: 64 bits of the fingerprint of each key.
+///
+/// One hash of both keys would be weaker. Someone between the two hosts chooses a key on each side, and needs only a collision.
+pub fn approval_code(node_key: &str, authority_key: &str) -> String {
+    let groups = [node_key, authority_key]
+        .into_iter()
+        .flat_map(|key| (0..4).filter_map(|at| key.get(4 * at..4 * at + 4)));
+    Vec::from_iter(groups).join("-")
+}
+
 impl Roster {
+    /// The rights of a user, if it is the only one of its tenant.
+    pub fn last_of_tenant(&self, user: &str) -> Option<&Rights> {
+        let own = self.user(user)?.rights.as_ref().filter(|rights| rights.role() == Role::Tenant)?;
+        (self.tenant_prefixes().filter(|prefix| *prefix == own.prefix).count() == 1).then_some(own)
+    }
+
+    /// The prefix of each user and each allowed network that is a tenant.
+    pub fn tenant_prefixes(&self) -> impl Iterator<Item = &str> {
+        let all = self
+            .users
+            .iter()
+            .flat_map(|user| &user.rights)
+            .chain(self.networks.iter().flat_map(|network| &network.rights));
+        all.filter(|rights| rights.role() == Role::Tenant).map(|rights| rights.prefix.as_str())
+    }
+
     /// Whether callers must authenticate.
     pub fn is_secure(&self) -> bool {
         self.stage >= Stage::Secure.into()

@@ -299,10 +299,10 @@ cluster! {
     ForgetNvmePaths: Tenant changes Repeatable, needs NVME_PATHS "the paths of NVMe hosts are recorded",
         tenant(name: host) -> whole,
         sdk[forget_nvme_paths(name: &str) -> Vec<String> = portals];
-    /// Exports a volume or snapshot. Returns the host with this one export.
+    /// Like `export_volume`, with all options of the call.
     ExportVolume: Tenant changes Repeatable, needs NVME "volumes can be exported by NVMe",
         tenant(volume: volume, host: host) -> filtered,
-        sdk[export_volume(volume: &str, host: &str, read_only: bool) -> NvmeHostStatus];
+        sdk[export_volume_with(request) -> NvmeHostStatus];
     /// Ends an export, and returns whether there was one. No write of the host lands afterwards.
     UnexportVolume: Tenant changes Repeatable, needs NVME "volumes can be exported by NVMe",
         tenant(volume: volume, host: host) -> whole,
@@ -390,9 +390,9 @@ cluster! {
         plans[change.as_ref().is_some_and(Change::is_dry_run)];
     ChangeSettings: Operator changes Repeatable,
         sdk[change_settings(request) -> ClusterSettings];
-    /// Raises the feature level. Returns the new level.
+    /// Raises the feature level. Returns the new level. A cluster that is not secure needs `stays_open`.
     FinishUpgrade: Operator changes Repeatable,
-        sdk[finish_upgrade() -> u32 = feature_level];
+        sdk[finish_upgrade_with(stays_open: bool) -> u32 = feature_level];
     /// Requests scrubs of groups.
     StartScrub: Operator changes Repeatable,
         sdk[start_scrub(request) -> StartScrubReply];
@@ -433,7 +433,7 @@ cluster! {
     ListUsers: User other Read,
         tenant() -> filtered,
         sdk[list_users() -> ListUsersReply];
-    /// Deletes a user with its keys for S3, and closes its connections.
+    /// Deletes a user with its keys for S3, and closes its connections. The last user of a tenant takes its NVMe hosts along.
     DeleteUser: Operator changes Once,
         sdk[delete_user(name: &str) -> DeleteUserReply];
 }

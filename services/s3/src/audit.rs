@@ -40,7 +40,8 @@ pub fn record(
     if !is_change && status != StatusCode::FORBIDDEN {
         return;
     }
-    let mut caller = Peer { address: from, proof: Proof::None, via: None }.caller(&Default::default());
+    let mut caller =
+        Peer { address: from, proof: Proof::None, via: None, is_own_user: false }.caller(&Default::default());
     let (call, request) = match signer {
         Some(Signer { key: Some(key), call, bucket, .. }) => {
             caller.who = format!("key {key}");

@@ -78,16 +78,14 @@ impl Demo {
         let options = NodeOptions {
             file_size: "1GiB".to_owned(),
             security: Security::Secure,
+            default_replica_count: None,
             ..NodeOptions::default()
         };
         let mut cluster = Cluster::start_with(3, options)?;
         for node in cluster.nodes() {
             self.say(format!("  {} serves: control {}, NBD {}", node.name, node.control, node.nbd));
         }
-        self.show(
-            &cluster,
-            &["volume", "create", "--name", VOLUME, "--size", "384MiB", "--replica-count", "3"],
-        )?;
+        self.show(&cluster, &["volume", "create", "--name", VOLUME, "--size", "384MiB"])?;
 
         self.say("making an ext4 image of 192 MiB from files of this machine");
         let image = Image::make(cluster.directory(), IMAGE_BYTES, IMAGE_CONTENT_BYTES)?;
@@ -103,8 +101,7 @@ impl Demo {
 
         let keys = cluster.directory().join(KEYS).display().to_string();
         self.show(&cluster, &["user", "export", "admin", "--qemu", &keys])?;
-        self.show(&cluster, &["policy", "create", "three", "--replica-count", "3"])?;
-        self.show(&cluster, &["fs", "create", "home", "--policy", "three"])?;
+        self.show(&cluster, &["fs", "create", "home"])?;
         self.show(&cluster, &["file", "put", "-r", &tree, "home:/before"])?;
         self.show(&cluster, &["fs", "snapshot", "create", "home@first"])?;
 

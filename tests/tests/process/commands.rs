@@ -31,7 +31,7 @@ fn on_one_node() {
         backups::a_block_location_names_the_layer_of_each_unit,
         basics::a_request_past_the_end_is_refused_and_the_connection_stays_open,
         errors::a_second_process_in_a_data_directory_is_refused,
-        guards::an_unknown_policy_is_questioned_marked_and_reported,
+        guards::an_unknown_policy_is_refused,
         images::data_is_replaced_only_on_request,
         images::images_that_cannot_be_imported_leave_no_volume,
         images::an_interrupted_import_deletes_its_volume,

@@ -234,20 +234,13 @@ fn nothing_new_is_placed_on_a_node_that_is_down() {
 }
 
 /// A mistyped policy made a volume that later showed under a policy which it did not obey.
-pub fn an_unknown_policy_is_questioned_marked_and_reported(cluster: &Cluster) {
+pub fn an_unknown_policy_is_refused(cluster: &Cluster) {
     cluster.run("policy create secret --encrypted").unwrap();
-    let create = "volume create db --size 1MiB --replica-count 1 --policy secrt";
-    let (succeeded, screen) = answering(cluster, create, "n");
-    assert!(!succeeded && screen.contains("did you mean secret?"), "{screen}");
-    let answer = cli(cluster, create).succeeded().unwrap();
-    assert!(answer.stderr.contains("warning: policy secrt does not exist"), "{}", answer.stderr);
-    for line in ["volume list", "volume info db"] {
-        assert!(cluster.run(line).unwrap().contains("secrt(label)"), "{line}");
-    }
-    let shown = cli_json(cluster, "volume info db");
-    assert_eq!((&shown["policy"], &shown["policy_is_label"]), (&json!("secrt"), &json!(true)));
-    cluster.run("policy create secrt --encrypted").unwrap();
-    cluster.wait_finding("POLICY_NOT_MET", "no encryption, on volume db", true).unwrap();
+    let create = "volume create db --size 1MiB --replica-count 1";
+    cli(cluster, &format!("{create} --policy secrt"))
+        .refused_with(&[Code::NotFound], &["did you mean secret?"])
+        .unwrap();
+    cluster.run(create).unwrap();
 
     cli(cluster, "volume set db --policy none --access exclusive")
         .refused_with(&[Code::NotFound], &["none"])
@@ -255,5 +248,5 @@ pub fn an_unknown_policy_is_questioned_marked_and_reported(cluster: &Cluster) {
     let (succeeded, screen) = answering(cluster, "volume resize db --size 4KiB --allow-shrink", "n");
     assert!(!succeeded && screen.contains("from 1 MiB to 4 KiB"), "{screen}");
     let shown = cli_json(cluster, "volume info db");
-    assert_eq!((&shown["access"], &shown["size_bytes"]), (&json!("any"), &json!(1 << 20)));
+    assert_eq!((&shown["access"], &shown["size_bytes"]), (&json!("one-writer"), &json!(1 << 20)));
 }

@@ -132,7 +132,7 @@ pub fn data_is_replaced_only_on_request(cluster: &Cluster) {
     drop(client);
 
     import(&[]).refused_with(&[Code::VolumeHasData], &["volume vm", "--overwrite"]).unwrap();
-    import(&["--policy", "gold"]).refused_with(&[Code::VolumeExists], &["volume vm"]).unwrap();
+    import(&["--policy", "capacity"]).refused_with(&[Code::VolumeExists], &["volume vm"]).unwrap();
     import(&["--overwrite"]).succeeded().unwrap();
     let expected = [content.as_slice(), &vec![0; 16 * MIB]].concat();
     assert!(read(cluster, "vm", 80 * MIB) == expected, "the rest of the volume does not read as zeroes");

@@ -38,7 +38,14 @@ fn a_volume_with_a_snapshot_moves_while_a_client_writes_and_a_node_dies() {
     cluster.cli(&["snapshot", "create", "vm-1@before"]).unwrap().succeeded().unwrap();
     pages.iter().step_by(2).for_each(|offset| client.write(*offset, &[2; 4096]).unwrap());
     cluster.cli(&["policy", "create", "two", "--replica-count", "2"]).unwrap().succeeded().unwrap();
-    let set = ["volume", "set", "vm-1", "--policy", "two"];
+    let refused = cluster.cli(&["volume", "set", "vm-1", "--policy", "two"]).unwrap();
+    refused
+        .refused_with(
+            &[xsan_protocol::error::Code::ProtectionLowered],
+            &["1 of its 3 replicas", "--lower-protection"],
+        )
+        .unwrap();
+    let set = ["volume", "set", "vm-1", "--policy", "two", "--lower-protection"];
     let plan = cluster.cli(&[&set[..], &["--dry-run"]].concat()).unwrap().succeeded().unwrap();
     for words in ["From", "3 replicas on any devices", "2 replicas on any devices", "vm-1@before"] {
         assert!(plan.stdout.contains(words), "{}", plan.stdout);
@@ -54,7 +61,11 @@ fn a_volume_with_a_snapshot_moves_while_a_client_writes_and_a_node_dies() {
         let fio = scope.spawn(move || job.run(&report).unwrap());
         thread::sleep(Duration::from_secs(1));
         for volume in ["vm-1", "busy"] {
-            cluster.cli(&["volume", "set", volume, "--policy", "two"]).unwrap().succeeded().unwrap();
+            cluster
+                .cli(&["volume", "set", volume, "--policy", "two", "--lower-protection"])
+                .unwrap()
+                .succeeded()
+                .unwrap();
         }
         thread::sleep(Duration::from_millis(100));
         cluster.kill_data(2).unwrap();
@@ -206,7 +217,7 @@ fn fewer_replicas_free_the_space_of_nearly_full_stores() {
     let mut client = fill(&cluster, "vm", "three", 170);
     let is_full = |status: &ClusterStatusReply| status.used_bytes * 100 >= status.capacity_bytes * 92;
     cluster.wait_status("the stores to be 92 % full", RESYNC_DEADLINE, is_full).unwrap();
-    run(&cluster, "volume set vm --policy two");
+    run(&cluster, "volume set vm --policy two --lower-protection");
     wait_moved(&cluster, "vm");
     verify(&mut client, 170);
     cluster

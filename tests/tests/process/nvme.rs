@@ -229,6 +229,7 @@ fn a_host_sees_only_its_exports_and_they_protect_their_volumes() {
 #[test]
 fn the_queued_writes_of_a_host_fail_when_it_gets_the_volume_again() {
     let (cluster, host, mut old) = start(NodeOptions::small());
+    cluster.run("volume set vm --access shared").unwrap();
     let other = Identity::add(&cluster, "db").unwrap();
     let kept = other.export(&cluster, "vm").unwrap();
     let mut successor = Controller::active(gateway(&cluster, 1), &other).unwrap();
@@ -242,6 +243,7 @@ fn the_queued_writes_of_a_host_fail_when_it_gets_the_volume_again() {
         let old_uuid = uuid(&mut fenced, old);
         cluster.run(fence).unwrap();
         successor.io.write(kept, 0, &[byte; PAGE]).unwrap();
+        cluster.run("nvme export vm --host web --writable").unwrap();
         let new = host.export(&cluster, "vm").unwrap();
         wait_until("the new namespace", || fenced.namespaces().unwrap() == [new]);
         assert_eq!(status_of(fenced.io.write(old, 0, &[1; PAGE])), Some(status::INVALID_NAMESPACE));
@@ -345,6 +347,7 @@ fn strangers_and_garbage_disturb_no_host() {
 #[test]
 fn a_reservation_outlasts_its_path_and_a_preemption_fences_its_holder() {
     let (cluster, first, id) = start(NodeOptions::small());
+    cluster.run("volume set vm --access shared").unwrap();
     let second = Identity::add(&cluster, "db").unwrap();
     second.export(&cluster, "vm").unwrap();
     let reserve = |controller: &mut Controller, opcode, action: u32, keys: [u64; 2]| {

@@ -193,7 +193,7 @@ fn the_web_port_obeys_tickets_and_roles() {
     assert!(status == 403 && body.contains("only reads"), "{status} {body}");
 
     cluster.run("cluster secure --yes").and_then(|_| cluster.log_in()).unwrap();
-    cluster.create_user("ci", &["--role", "tenant", "--prefix", "ci-"]).unwrap();
+    cluster.create_user("ci", &["--role", "tenant", "--prefix", "ci-", "--hand-over"]).unwrap();
     let ([_, admin], [_, tenant]) = (link(&cluster, "admin"), link(&cluster, "ci"));
     cluster.run("bucket create secret").and_then(|_| cluster.run("key create secret")).unwrap();
     objects::check_rights(&cluster, &tls);

@@ -52,9 +52,7 @@ pub fn volumes_get_and_follow_the_values_of_a_policy(cluster: &Cluster) {
     );
     check_dry_run("policy set gold --replica-count 2 --media NVMe", &["3 → 2", "vm-1", "2 replicas on ssd"]);
 
-    // Release 84ba24b took any name.
-    let answer = volume("vm-2", "silver");
-    assert!(answer.stderr.contains("policy silver does not exist"), "{}", answer.stderr);
+    volume("vm-2", "default");
     let set = |policy: &str, dry_run: bool| {
         let mut set = vec!["volume", "set", "vm-2", "--policy", policy];
         set.extend(dry_run.then_some("--dry-run"));

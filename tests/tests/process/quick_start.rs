@@ -182,6 +182,70 @@ fn the_commands_of_the_tutorial_work_as_typed() {
     reader.host(2).unwrap().check(AFTERWARDS).unwrap();
 }
 
+/// The founder runs in a terminal, whose keyboard is a pipe.
+const FOUND: &str = r#"
+mkfifo keyboard
+script --quiet --flush --command "xsan-node --init-cluster --cluster-id c --node-id node-001 --bind-ip 192.168.1.11" screen <> keyboard > /dev/null 2>&1 &
+until grep -q " serves" screen; do sleep 0.1; done
+"#;
+
+const JOIN: &str = r#"
+xsan-node --join-cluster --cluster-id c --node-id node-00N --bind-ip 192.168.1.1N --join-address 192.168.1.11:8080 > node.log 2>&1 &
+until grep -q "^Code" node.log; do kill -0 $!; sleep 0.1; done
+sed -n "s/^Code *//p" node.log
+"#;
+
+const WAITING: &str = r#"
+xsan-cli node list 2>&1 | grep -q "node-002, node-003.*node approve"
+xsan-cli health | grep -q NODE_WAITS
+xsan-cli volume create --name early --size 1GB 2>&1 | grep -q "wait for their approval: node-00"
+"#;
+
+const FIRST_POOL: &str = r#"
+until [ "$(xsan-cli node list | grep -c ' up')" = 3 ]; do sleep 0.2; done
+systemctl enable libvirtd.service --now
+xsan-cli volume create --name vm-storage-001 --size 100GB --replica-count 2 --policy high-performance
+xsan-cli libvirt create-pool --pool-name xsan-pool --volume-name vm-storage-001
+virsh vol-create-as xsan-pool vm1-disk.img 50G
+xsan-cli health | grep CLUSTER_OPEN && exit 1
+xsan-cli volume create --name vm-1 --size 4MiB
+xsan-cli snapshot create vm-1@monday
+qemu-img info nbd://192.168.1.11:10809/vm-1~web-7
+nbdcopy nbd://192.168.1.11/vm-1@monday vm-1.img
+"#;
+
+const STRANGER: &str = r#"
+xsan-cli --address 192.168.1.11 volume list 2>&1 | grep -q "error 130"
+qemu-img info nbd://192.168.1.11/vm-1 2>&1 | grep -q TLS
+"#;
+
+/// After `xsan-node --init-cluster`, another host read, wrote and deleted everything.
+#[test]
+fn three_commands_and_one_answer_make_a_secure_cluster() {
+    let cluster = Cluster::prepare(NodeOptions::default()).unwrap();
+    let network = Network::start(cluster.directory()).unwrap();
+    let hosts = [1, 2, 3, 4].map(|number| network.switch_on(number).unwrap());
+    let small = r#"mkdir /etc/xsan; echo '{"dataplane": {"cores": "0", "memory": "64MiB", "file_size": "256MiB"}}' > /etc/xsan/node.conf"#;
+    hosts.iter().for_each(|host| host.check(small).unwrap());
+    hosts[0].check(FOUND).unwrap();
+    for number in [2, 3] {
+        let code = hosts[number - 1]
+            .run(&JOIN.replace('N', &number.to_string()))
+            .unwrap()
+            .succeeded()
+            .unwrap()
+            .stdout;
+        hosts[0]
+            .check(&format!("until grep -q 'node-00{number} .* {}' screen; do sleep 0.1; done", code.trim()))
+            .unwrap();
+    }
+    hosts[0].check(WAITING).unwrap();
+    // The founder takes no answer that comes before a reader could have seen the question.
+    hosts[0].check("sleep 1; echo y > keyboard").unwrap();
+    hosts[0].check(FIRST_POOL).unwrap();
+    hosts[3].check(STRANGER).unwrap();
+}
+
 /// The scripts build XSAN, so this test cannot run them.
 #[test]
 fn each_command_of_the_readme_is_a_script_or_a_step_of_the_tutorial() {

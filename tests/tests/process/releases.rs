@@ -17,7 +17,7 @@ fn data_of_earlier_releases_is_complete_before_and_after_the_upgrade() {
         released::verify(&mut cluster.connect(node, released::VOLUME).unwrap()).unwrap();
         let status = cluster.cli_json(&["cluster", "upgrade", "status"]).unwrap();
         assert_eq!((&status["feature_level"], &status["ready"]), (&1.into(), &true.into()), "{status}");
-        cluster.cli(&["cluster", "upgrade", "finish"]).unwrap().succeeded().unwrap();
+        cluster.cli(&["cluster", "upgrade", "finish", "--stay-open"]).unwrap().succeeded().unwrap();
         cluster.stop_node(node).unwrap();
         cluster.restart(node).unwrap();
         cluster.wait_healthy(SETTLE_DEADLINE).unwrap();

@@ -38,7 +38,7 @@ volume create solo --size 8MiB --if-absent
 volume set solo --policy plain --related
 fs set home --policy plain
 fs snapshot create home@base --if-absent
-user create web --role tenant --prefix web- --gid 7,8 --out DIR/web.xsan --if-absent
+user create web --role tenant --prefix web- --hand-over --gid 7,8 --out DIR/web.xsan --if-absent
 key create app --buckets web-* --access-policy DIR/policy --if-absent
 key import old --access-key old-id --secret-file DIR/secret --if-absent
 webhook set hook http://hook.invalid/ --token-file DIR/secret --if-absent

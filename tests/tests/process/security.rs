@@ -242,7 +242,10 @@ fn a_node_joins_with_a_token_once_or_with_an_approval() {
     let refused = Answer::of(used.arg("--token-file").arg(cluster.directory().join("token"))).unwrap();
     refused.refused_with(&[Code::TokenInvalid], &[]).unwrap();
 
-    node.start_first(CLUSTER_ID, cluster.next_start()).unwrap();
+    // On another host, it finds no socket that gives it a token.
+    let mut waiting = node.first_command(CLUSTER_ID, cluster.next_start());
+    waiting.env("XSAN_RUN_DIR", cluster.directory().join("elsewhere"));
+    node.start(waiting).unwrap();
     let key = until("the node to wait", SETTLE_DEADLINE, || {
         let waiting = cluster.cli_json(&["node", "approve"])?;
         let key = waiting[0]["fingerprint"].as_str().filter(|key| node.log_text().unwrap().contains(key));
@@ -267,6 +270,11 @@ fn local_clients_see_no_error_while_an_interrupted_change_of_keys_is_repeated() 
     let mut cluster = start(3, Security::Open);
     cluster.create_volume("vm", "64MiB", 3).unwrap();
     cluster.wait_finding("CLUSTER_OPEN", "", true).unwrap();
+    let nbd = cluster.node(0).nbd;
+    sockets::as_nobody(cluster.directory(), |_| {
+        xsan_tests::load::nbd::Client::connect(nbd, "vm", SETTLE_DEADLINE).map(drop)
+    })
+    .unwrap();
     until("the plan to name the client of NBD", SETTLE_DEADLINE, || {
         let plan = cluster.cli_json(&["cluster", "secure", "--dry-run"])?;
         Ok(if plan["cut_off"][0]["service"] == "nbd" {

@@ -185,7 +185,7 @@ fn trimmed_units_take_no_space_wherever_they_are_copied() {
     run(&["snapshot", "delete", "--yes", "vm@b"]);
     check(3, 3 * 8);
     run(&["policy", "create", "two", "--replica-count", "2"]);
-    run(&["volume", "set", "vm", "--policy", "two"]);
+    run(&["volume", "set", "vm", "--policy", "two", "--lower-protection"]);
     check(3, 2 * 8);
     assert_eq!(read(&cluster, 2, "vm@a", &offsets), [1; 5]);
     run(&["snapshot", "delete", "--yes", "vm@a"]);

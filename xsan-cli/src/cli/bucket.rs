@@ -71,6 +71,9 @@ pub enum BucketCommand {
         /// Name of the policy
         #[arg(long, value_name = "NAME", conflicts_with = "Rules")]
         policy: Option<String>,
+        /// Go on although the policy takes replicas or the encryption away
+        #[arg(long, requires = "policy")]
+        lower_protection: bool,
         /// Change nothing. Only show what the policy would change, and what would move
         #[arg(long, conflicts_with = "Rules")]
         dry_run: bool,
@@ -218,9 +221,16 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
                 info(&status, Some(usage), None)
             })
         }
-        BucketCommand::Set { name, policy: Some(policy), dry_run: is_dry_run, related, .. } => {
+        BucketCommand::Set {
+            name,
+            policy: Some(policy),
+            dry_run: is_dry_run,
+            related,
+            lower_protection,
+            ..
+        } => {
             let BucketStatus { bucket, store } = client.get_bucket(&name).await.about("bucket", &name)?;
-            let options = PolicyOptions { policy, dry_run: is_dry_run };
+            let options = PolicyOptions { policy, lower_protection, dry_run: is_dry_run };
             let change =
                 store::set_policy(client, store.unwrap_or_default(), &name, options, related, None).await?;
             let view = BucketView::of(&BucketStatus { bucket, store: Some(change.after.clone()) });

@@ -103,7 +103,9 @@ pub enum NodeCommand {
         dry_run: bool,
     },
     /// Admit a node that waits to join a secure cluster without a token
-    #[command(after_help = "Examples:\n  xsan-cli node approve\n  xsan-cli node approve node-004")]
+    #[command(
+        after_help = "Examples:\n  xsan-cli node approve\n  xsan-cli node approve node-004\n  xsan-cli node approve --all"
+    )]
     Approve(approval::ApproveOptions),
     /// Move the replicas of a node to other nodes, then remove the node from the cluster
     #[command(
@@ -155,6 +157,13 @@ pub async fn run(client: &ControlClient, command: NodeCommand, as_json: bool) ->
     let text = match command {
         NodeCommand::List => {
             let status = client.cluster_status().await?;
+            for waits in status
+                .findings
+                .iter()
+                .filter(|finding| finding.code == xsan_protocol::health::Check::NodeWaits.code())
+            {
+                xsan_common::logging::output::note(format_args!("note: {}; {}", waits.message, waits.remedy));
+            }
             if as_json {
                 json(Vec::from_iter(status.nodes.iter().map(NodeView::of)))
             } else {

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use xsan_client::ControlClient;
 use xsan_client::view::json;
 use xsan_client::view::nvme::{ConnectView, ExportView, HostView};
+use xsan_client::{ControlClient, once_closed};
 use xsan_common::config::size::Size;
 use xsan_common::logging::output::note;
-use xsan_protocol::proto::{AddNvmeHostRequest, NvmeHostStatus};
+use xsan_protocol::proto::{AddNvmeHostRequest, ExportVolumeRequest, NvmeHostStatus};
 use xsan_trust::parse_network;
 
 use super::change::compare;
@@ -38,6 +38,12 @@ pub enum NvmeCommand {
         /// Let it only read. A snapshot is always read-only
         #[arg(long)]
         read_only: bool,
+        /// Make a read-only export writable
+        #[arg(long, conflicts_with = "read_only")]
+        writable: bool,
+        /// The host is the target of a live migration. Its first write makes the export of the source read-only
+        #[arg(long, conflicts_with = "read_only")]
+        migrate: bool,
         /// Do not ask for confirmation on a terminal, before the export of a connected host changes
         #[arg(long, short)]
         yes: bool,
@@ -149,13 +155,23 @@ pub fn differences(command: &NvmeCommand, present: &serde_json::Value) -> Result
 pub async fn run(client: &ControlClient, command: NvmeCommand, as_json: bool) -> Result<String, Failure> {
     match command {
         NvmeCommand::Host { command } => run_host(client, command, as_json).await,
-        NvmeCommand::Export { volume, host, read_only, yes } => {
-            let changes = |export: &ExportView| export.read_only != read_only && !volume.contains('@');
+        NvmeCommand::Export { volume, host, read_only, writable, migrate, yes } => {
+            let changes = |export: &ExportView| {
+                (if export.read_only { writable || migrate } else { read_only }) && !volume.contains('@')
+            };
             let question = format!(
                 "Host {host} is connected, and must not have {volume} in use now. Change its export?"
             );
             ask_if_connected(client, (&volume, &host), yes, changes, &question).await?;
-            let status = client.export_volume(&volume, &host, read_only).await.about("volume", &volume)?;
+            let request = ExportVolumeRequest {
+                volume: volume.clone(),
+                host,
+                read_only,
+                is_writable: writable,
+                migrates: migrate,
+            };
+            let status =
+                once_closed(|| client.export_volume_with(request.clone())).await.about("volume", &volume)?;
             let shown =
                 ExportView::all(&status).map(|view| if as_json { json(view) } else { exported(&view) });
             Ok(shown.collect())

@@ -32,7 +32,7 @@ pub struct LimitOptions {
 #[derive(Clone, Debug, clap::Args)]
 pub struct PropertyOptions {
     /// Number of copies of all data, each on another node
-    /// [default: that of the policy, else storage.default_replica_count of the node that answers, or 2]
+    /// [default: that of the policy, else 3, or 2 until a third failure domain has stores]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=REPLICAS_MAX as i64))]
     pub replica_count: Option<u8>,
     /// Policy that decides about everything that the other options leave open [default: default]
@@ -41,7 +41,7 @@ pub struct PropertyOptions {
     /// Point at which a write counts as complete [default: that of the policy, or on-flush]
     #[arg(long, value_enum, ignore_case = true)]
     pub durability: Option<Durability>,
-    /// Which clients may open the volume [default: any; a restore keeps the saved value]
+    /// Which clients may open the volume [default: one-writer; a restore keeps exclusive and shared]
     #[arg(long, value_enum, ignore_case = true)]
     pub access: Option<Access>,
 }
@@ -59,6 +59,8 @@ impl From<PropertyOptions> for VolumeProperties {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Access {
+    /// Any client reads, and one host at a time writes. Hosts with the same name behind ~ in the export count as one
+    OneWriter,
     /// Any client. If several hosts write, this is most likely a mistake, and health reports it
     Any,
     /// Any client. Several hosts are meant to write, for example with a cluster file system
@@ -74,6 +76,7 @@ impl Access {
 
     const fn message(self) -> AccessMessage {
         match self {
+            Self::OneWriter => AccessMessage::OneWriter,
             Self::Any => AccessMessage::Any,
             Self::Shared => AccessMessage::Shared,
             Self::Exclusive => AccessMessage::Exclusive,

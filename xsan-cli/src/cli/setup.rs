@@ -118,7 +118,7 @@ pub async fn run_doctor(options: HostOptions, as_json: bool) -> Result<Shown, Fa
 /// Runs `init`.
 pub async fn run_init(options: InitOptions, as_json: bool) -> Result<String, Failure> {
     let plan = Plan::new(&options.host, options.cluster_id.as_deref(), None)?;
-    let mut arguments = vec!["--init-cluster".to_owned(), "--secure".to_owned()];
+    let mut arguments = vec!["--init-cluster".to_owned()];
     arguments.extend(options.trusted_network.then(|| "--trusted-network".to_owned()));
     let (config, node) = start(plan, arguments, "", options.host.yes, as_json).await?;
     let (tokens, is_changed) = (create_tokens(&config).await, node.is_some());

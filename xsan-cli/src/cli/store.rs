@@ -16,6 +16,9 @@ pub struct PolicyOptions {
     /// Name of the policy
     #[arg(long, value_name = "NAME")]
     pub policy: String,
+    /// Go on although the policy takes replicas or the encryption away
+    #[arg(long)]
+    pub lower_protection: bool,
     /// Change nothing. Only show what would change, and what would move
     #[arg(long)]
     pub dry_run: bool,
@@ -35,14 +38,21 @@ pub async fn set_policy(
     client: &ControlClient,
     before: ObjectStoreStatus,
     name: &str,
-    PolicyOptions { policy, dry_run }: PolicyOptions,
+    PolicyOptions { policy, lower_protection, dry_run }: PolicyOptions,
     related: bool,
     schedule: Option<ScheduleOptions>,
 ) -> Result<Change, Failure> {
     let kind = before.kind();
     let (name, delete_snapshots) = (name.to_owned(), Vec::new());
-    let mut request =
-        SetStorePolicyRequest { kind: kind.into(), name, policy, dry_run, related, delete_snapshots };
+    let mut request = SetStorePolicyRequest {
+        kind: kind.into(),
+        name,
+        policy,
+        dry_run,
+        related,
+        delete_snapshots,
+        lowers_protection: lower_protection,
+    };
     if let Some(schedule) = schedule.filter(|_| !dry_run) {
         let trial = SetStorePolicyRequest { dry_run: true, ..request.clone() };
         let snapshots = client.name_file_snapshots(Some(&before.name)).await?;

@@ -1,6 +1,5 @@
 //! `xsan-cli user`: the users of a secure cluster, and their files of credentials.
 
-use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -13,7 +12,6 @@ use xsan_client::{ControlClient, Credentials};
 use xsan_common::logging::output::note;
 use xsan_protocol::proto::{self, Rights, Role};
 use xsan_protocol::roster::UID_DEFAULT;
-use xsan_protocol::roster::prefixes_overlap;
 use xsan_trust::write_private;
 
 use super::{has_user, require};
@@ -33,6 +31,9 @@ pub enum UserCommand {
         /// Beginning of the names of a tenant's volumes, buckets and file systems
         #[arg(long, required_if_eq("role", "tenant"))]
         prefix: Option<String>,
+        /// Give a new tenant the existing volumes, buckets, file systems, keys and NVMe hosts with its prefix
+        #[arg(long, requires = "prefix")]
+        hand_over: bool,
         /// Owner for xsan-cli file and the SDK. 0 may use all files [default: 65534 for a tenant, else 0]
         #[arg(long)]
         uid: Option<u32>,
@@ -66,11 +67,13 @@ pub enum UserCommand {
         replace: bool,
     },
     /// Delete a user with its keys for S3, and close its connections. Its data stays
+    ///
+    /// The last user of a tenant takes the tenant's NVMe hosts along, and their devices disappear at once.
     #[command(after_help = "Example:\n  xsan-cli user delete alice")]
     Delete {
         /// Name of the user
         name: String,
-        /// Do not ask on a terminal if the user has keys for S3, which are deleted too
+        /// Do not ask on a terminal if keys for S3 or NVMe hosts are deleted too
         #[arg(long, short)]
         yes: bool,
     },
@@ -106,7 +109,7 @@ fn with_owner(rights: Rights, uid: Option<u32>, gid: &[u32]) -> Rights {
 
 /// For `--if-absent`: how a user differs from these options. Warns if the file lacks its credentials.
 pub fn differences(command: &UserCommand, present: &serde_json::Value) -> Vec<String> {
-    let UserCommand::Create { name, role, prefix, uid, gid, out } = command else { return Vec::new() };
+    let UserCommand::Create { name, role, prefix, uid, gid, out, .. } = command else { return Vec::new() };
     if !Credentials::read(out).is_ok_and(|credentials| credentials.user == *name) {
         let out = out.display();
         note(format_args!(
@@ -119,23 +122,22 @@ pub fn differences(command: &UserCommand, present: &serde_json::Value) -> Vec<St
     super::change::compare(present, &asked)
 }
 
+/// The NVMe hosts of a tenant that has no other user.
+async fn ending_hosts(client: &ControlClient, name: &str) -> Result<Vec<String>, Failure> {
+    let roster = proto::Roster { users: client.list_users().await?.users, ..Default::default() };
+    let Some(own) = roster.last_of_tenant(name) else { return Ok(Vec::new()) };
+    let hosts = client.list_nvme_hosts().await?.into_iter().filter_map(|status| status.host);
+    Ok(hosts.map(|host| host.name).filter(|host| own.covers(host)).collect())
+}
+
 /// Runs a command, and returns its output.
 pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) -> Result<String, Failure> {
     let show = |value, text| Ok(if as_json { json(value) } else { text });
     match command {
-        UserCommand::Create { name, role, prefix, uid, gid, out } => {
+        UserCommand::Create { name, role, prefix, hand_over, uid, gid, out } => {
             let rights = with_owner(role.rights(prefix.unwrap_or_default()), uid, &gid);
             check_writable(&out, |_| false)?;
-            if !rights.prefix.is_empty() {
-                // The creation reports a failure better.
-                let users = client.list_users().await.unwrap_or_default().users;
-                let others =
-                    BTreeSet::from_iter(users.into_iter().filter_map(|user| Some(user.rights?.prefix)));
-                for other in others.iter().filter(|other| prefixes_overlap(&rights.prefix, other)) {
-                    super::quota::warn_of_overlap(&rights.prefix, other);
-                }
-            }
-            let credentials = client.create_user(&name, rights).await.about("user", &name)?;
+            let credentials = client.create_user_with(&name, rights, hand_over).await.about("user", &name)?;
             save_secret(&out, &credentials.to_text())?;
             let out = out.display().to_string();
             show(
@@ -171,12 +173,21 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
                 if !keys.is_empty() {
                     require(&format!("Delete user {name} and its keys for S3: {keys}?"))?;
                 }
+                let hosts = join(ending_hosts(client, &name).await?);
+                if !hosts.is_empty() {
+                    require(&format!(
+                        "Delete user {name}, and take all volumes from its NVMe hosts {hosts}?"
+                    ))?;
+                }
             }
-            let proto::DeleteUserReply { access_keys, silent_nodes } =
+            let proto::DeleteUserReply { access_keys, silent_nodes, nvme_hosts } =
                 client.delete_user(&name).await.about("user", &name)?;
             let mut text = format!("user {name} deleted");
             if !access_keys.is_empty() {
                 text += &format!(", with its keys for S3: {}", join(&access_keys));
+            }
+            if !nvme_hosts.is_empty() {
+                text += &format!(", with its NVMe hosts: {}", join(&nvme_hosts));
             }
             for node in &silent_nodes {
                 text += &format!(
@@ -184,7 +195,7 @@ pub async fn run(client: &ControlClient, command: UserCommand, as_json: bool) ->
                 );
             }
             show(
-                serde_json::json!({ "deleted": name, "access_keys": access_keys, "silent_nodes": silent_nodes }),
+                serde_json::json!({ "deleted": name, "access_keys": access_keys, "nvme_hosts": nvme_hosts, "silent_nodes": silent_nodes }),
                 text,
             )
         }

@@ -18,7 +18,7 @@ use super::properties::{
     Access, LimitOptions, NewSize, PropertyOptions, limits_change, new_size, volume_size,
 };
 use super::schedule::ScheduleOptions;
-use super::{health, label};
+use super::{health, policy_name};
 use crate::failure::{About, Failure};
 use crate::text::join;
 
@@ -119,6 +119,9 @@ pub enum VolumeCommand {
         /// Also give the policy or the count to all volumes that share data with the volume, such as clones
         #[arg(long, requires = "place")]
         related: bool,
+        /// Go on although the policy takes replicas or the encryption away
+        #[arg(long, requires = "policy")]
+        lower_protection: bool,
         /// Change nothing. Only show the volume as it would be, what would move, and the snapshots that would end early
         #[arg(long, conflicts_with = "access")]
         dry_run: bool,
@@ -183,6 +186,9 @@ pub enum VolumeCommand {
         /// The policy of the copy. Default: that of the volume
         #[arg(long, requires = "copy", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         policy: Option<String>,
+        /// Go on although the policy takes replicas or the encryption away
+        #[arg(long, requires = "policy")]
+        lower_protection: bool,
         /// Change nothing. Only show what would be copied, and where to
         #[arg(long, requires = "copy")]
         dry_run: bool,
@@ -292,7 +298,7 @@ pub struct CreateOptions {
     pub size: Size,
     #[command(flatten)]
     pub properties: PropertyOptions,
-    /// Do not ask on a terminal if the policy does not exist
+    /// Has no effect: the command asks nothing
     #[arg(long, short)]
     pub yes: bool,
 }
@@ -309,7 +315,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
     match command {
         VolumeCommand::Create(options) => {
             let (name, properties) = (options.name.get(), options.properties);
-            label::check(client, name, properties.policy.as_deref(), options.yes).await?;
+            policy_name::check(client, name, properties.policy.as_deref()).await?;
             let request = VolumeProperties::from(properties).request(name, options.size.0);
             let volume = client.create_volume(request).await.about("volume", name)?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
@@ -376,7 +382,16 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             }
             Ok(describe_changed(client, &volume, as_json, "taken over").await)
         }
-        VolumeCommand::Set { name, policy, replica_count, access, related, dry_run, schedule } => {
+        VolumeCommand::Set {
+            name,
+            policy,
+            replica_count,
+            access,
+            related,
+            lower_protection,
+            dry_run,
+            schedule,
+        } => {
             let (name, policy) = (name.get().to_owned(), policy.unwrap_or_default());
             // A node of release 0.4.0 would ignore the count.
             if replica_count.is_some() {
@@ -389,6 +404,7 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 dry_run,
                 related,
                 replica_count,
+                lowers_protection: lower_protection,
                 ..Default::default()
             };
             match dry_run {
@@ -405,9 +421,14 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
             let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
-        VolumeCommand::Flatten { name, copy: true, policy, dry_run } => {
+        VolumeCommand::Flatten { name, copy: true, policy, lower_protection, dry_run } => {
             let (name, policy) = (name.get().to_owned(), policy.unwrap_or_default());
-            set::separate(client, SeparateVolumeRequest { name, policy, dry_run }, as_json).await
+            set::separate(
+                client,
+                SeparateVolumeRequest { name, policy, dry_run, lowers_protection: lower_protection },
+                as_json,
+            )
+            .await
         }
         VolumeCommand::Flatten { name, .. } => {
             let volume = client.flatten_volume(name.get()).await.about("volume", name.get())?;

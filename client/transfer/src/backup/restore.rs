@@ -249,6 +249,7 @@ async fn begin<'a>(
         let mut request = request.clone();
         let create = request.create.insert(properties.request(name, point.size_bytes));
         create.access = given.access.map_or(own.access, i32::from);
+        create.access_is_given = given.access.is_some();
         Job::begin(client, monitor, request, progress.percent())
     };
     let mut begun = begin(given.replica_count.or(own.replica_count)).await;

@@ -110,8 +110,9 @@ async fn other_clients(context: &Context, state: &ClusterState) -> Vec<String> {
 
 async fn prepare_stop(context: &Context) -> proto::PrepareStopReply {
     let (state, own) = (context.handle.state(), context.handle.node());
-    let is_concerned =
-        state.host_phase(own) != HostPhase::Up || state.guests().at(own).any(|guest| guest.is_protected());
+    let is_concerned = state.host_phase(own) != HostPhase::Up
+        || state.guests().at(own).any(|guest| guest.is_protected())
+        || state.has_locks_or_holds(own);
     if state.feature_level() < FeatureLevel::GUESTS || !is_concerned {
         return proto::PrepareStopReply::default();
     }

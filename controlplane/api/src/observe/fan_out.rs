@@ -46,6 +46,7 @@ pub fn local_status(context: &Context) -> proto::LocalStatusReply {
         scrub_bytes_per_second: context.link.scrub_rate(),
         feature_level: context.link.feature_level().to_message(),
         unreached: Vec::new(),
+        applicants: context.security.applicants.list().into_iter().map(|one| one.name).collect(),
         broken_ports: context.probes.broken_ports(),
         service_waits: context.meta.waits(),
         state_saved: context.last_backup.get(),

@@ -89,8 +89,12 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
     {
         found.add(check, object, message);
     }
-    for (check, object, message, remedy) in
-        [super::devices::findings(survey), super::quotas::findings(&survey.state)].concat()
+    for (check, object, message, remedy) in [
+        super::devices::findings(survey),
+        super::quotas::findings(&survey.state),
+        super::defaults::findings(survey),
+    ]
+    .concat()
     {
         found.add_with_remedy(check, object, message, &remedy);
     }

@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_label_is_reported_once_a_policy_with_other_values_has_its_name() {
-        let state = labelled(sample::state(3, 3), "secrt");
+        let state = labelled(sample::at_level(&sample::state(3, 3), FeatureLevel::WHOLE_COPIES), "secrt");
         assert_eq!(findings(&state), []);
         let base = || PolicyChange { name: "secrt".into(), ..Default::default() };
         for (change, check, what) in [

@@ -7,6 +7,7 @@ pub mod availability;
 mod clocks;
 mod counts;
 pub mod current;
+mod defaults;
 pub mod devices;
 pub mod fan_out;
 pub mod fit;
@@ -65,7 +66,8 @@ pub struct Context {
     pub leader: Arc<Leader>,
     pub link: Arc<Link>,
     pub nodes: Nodes,
-    pub default_replica_count: u8,
+    /// `storage.default_replica_count` of this node. 0: none.
+    pub written_replica_count: u8,
     pub directories: Directories,
     pub guests: Guests,
     pub meta: Meta,

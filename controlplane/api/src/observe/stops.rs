@@ -9,7 +9,7 @@ use xsan_control_core::state::command::{Command, SetMaintenance};
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{GroupId, NodeId};
-use xsan_protocol::map::{Member, Node};
+use xsan_protocol::map::{Group, Member, Node};
 use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto;
 
@@ -58,7 +58,15 @@ fn effects(survey: &Survey, node: &Node, stopped: &[GroupId]) -> proto::NodePlan
         let is_held = || state.holds().valid(volume.id).any(|hold| hold.node == id.0 && !hold.is_saved);
         !is_internal(&volume.name) && (volume.attached_nodes.contains(&id) || is_held())
     });
+    let is_halved =
+        |group: &&Group| group.acting().any(|member| member.node == id) && survey.acting(group) == 2;
+    let halved = state.groups().map(|(_, group)| group).filter(is_halved).map(|group| group.id);
+    let on_one_disk = BTreeSet::from_iter(volumes_of(
+        state,
+        &Vec::from_iter(halved.filter(|group| stopped.binary_search(group).is_err())),
+    ));
     proto::NodePlan {
+        volumes_on_one_disk: on_one_disk.into_iter().filter(|name| !name.contains('@')).collect(),
         groups_stopped: count(stopped.len()),
         groups_at_risk: at_risk_without(survey, id),
         volumes_open: open.map(|volume| volume.name.clone()).collect(),

@@ -1,6 +1,6 @@
 //! Decides when a volume that others have used can be opened (see `state::attach`).
 //!
-//! - Attachments of data processes that surely have no lease are fenced first.
+//! - Attachments of data processes that surely have no lease are fenced first, and so are the absent writers of their nodes.
 //! - The volume is opened once every data process that may serve knows that.
 //!   After that, no request of a fenced client is carried out, however late it arrives.
 //! - An exclusive volume that another owner has open is refused after `CLAIM_MAX`.
@@ -9,12 +9,13 @@
 
 use std::collections::BTreeMap;
 
-use xsan_formats::ids::{NodeId, VolumeId};
+use xsan_formats::ids::{FencingToken, NodeId, VolumeId};
 
 use super::moves::is_known;
 use crate::lease::{Health, LeaseTable};
 use crate::state::ClusterState;
 use crate::state::attach::{Claim, is_owned_by_other};
+use crate::state::clients::is_connected;
 use crate::state::command::{Command, EndOpen, Fence};
 use crate::time::BootTime;
 use crate::timing::CLAIM_MAX;
@@ -66,10 +67,12 @@ fn decide(
         return end(false);
     }
     let others = volume.attached_nodes.iter().copied().filter(|node| Some(*node) != claim.node);
-    let gone: Vec<_> = others
-        .filter(|node| is_gone(*node))
-        .filter_map(|node| Some((node, volume.token_for(node)?)))
-        .collect();
+    let attached = others.filter_map(|node| Some((node, volume.token_for(node)?)));
+    let absent = state
+        .writing_clients(volume)
+        .filter(|client| !is_connected(volume, client) && claim.node != Some(NodeId(client.node)));
+    let absent = absent.map(|client| (NodeId(client.node), FencingToken(client.token)));
+    let gone = Vec::from_iter(attached.chain(absent).filter(|(node, _)| is_gone(*node)));
     if !gone.is_empty() {
         return Some(Command::Fence(Fence {
             volume: claim.volume.0,

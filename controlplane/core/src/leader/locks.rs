@@ -3,6 +3,7 @@
 //! - The control process of a live host is heard even while its data process restarts. Its locks stay.
 //! - A host counts as dead after `HOST_SILENT`. That leaves time for a restart of the control process.
 //! - So does a host that still beats, but has had no lease for that time. Its clients cannot use their files.
+//! - A node in maintenance, or after a clean stop, keeps its locks until a takeover. Its programs wait for its return.
 //! - The locks end once no request of the host is carried out any more, however late it arrives.
 
 use std::collections::BTreeMap;
@@ -55,7 +56,8 @@ fn decide(
     let is_heard = |node: &NodeId| {
         leases.heard(*node).is_some_and(|heard| now.since(heard) < HOST_HEARD) && !has_lapsed(*node)
     };
-    if claim.nodes.iter().any(is_heard) {
+    let keeps_locks = |node: &NodeId| is_heard(node) || !claim.is_takeover && state.is_away_by_plan(*node);
+    if claim.nodes.iter().any(keeps_locks) {
         return end(false);
     }
     let is_dead = |node: &NodeId| {

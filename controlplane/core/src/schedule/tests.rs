@@ -151,7 +151,7 @@ fn a_new_schedule_spares_the_snapshots_of_an_ended_one_for_good() {
 
 #[test]
 fn no_schedule_concerns_a_label_or_a_file_system_before_the_upgrade() {
-    let (mut state, _) = scheduled(&[(HOUR, 1)]);
+    let mut state = sample::at_level(&scheduled(&[(HOUR, 1)]).0, FeatureLevel::WHOLE_COPIES);
     state.apply(&sample::add_file_system("home", "default"));
     let new = crate::state::command::NewVolume { policy: "later".into(), ..sample::new_volume("db", 3) };
     state.apply(&Command::CreateVolume(new.into()));

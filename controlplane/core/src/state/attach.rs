@@ -21,6 +21,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::{Access, Volume};
+use xsan_formats::proto::VolumeClient;
 
 use super::command::{Attach, CommandError, Detach, EndOpen, Fence, Open, Reply, SetAccess, TakeOver};
 use super::error::StateError;
@@ -128,8 +129,10 @@ impl ClusterState {
         let volume = self.volume_mut(name)?;
         let id = volume.id;
         let is_used = volume.attached_nodes.iter().any(|attached| *attached != node);
-        let is_free = !is_used && !is_owned_by_other(volume, owner);
-        let is_snapshot = volume.snapshot_of.is_some();
+        let (is_owned, is_snapshot) = (is_owned_by_other(volume, owner), volume.snapshot_of.is_some());
+        // The leader decides whether the node of an absent writer is dead.
+        let has_writers = self.writing_clients(&self.map.volumes[&id]).any(|client| client.node != node.0);
+        let is_free = !is_used && !is_owned && !has_writers;
         if !is_snapshot {
             self.note_opener(id, node, command.is_local, touched);
         }
@@ -237,12 +240,24 @@ impl ClusterState {
                 touched.volumes.insert(id);
             }
         }
-        if touched.volumes.contains(&id) {
+        for (node, token) in command.nodes.iter().zip(&command.names) {
+            let is_absent = |client: &VolumeClient| (client.node, client.token) == (*node, *token);
+            let one = (NodeId(*node), FencingToken(*token));
+            if !ended.contains(&one)
+                && self.claims.of(id).next().is_some()
+                && self.writing_clients(&self.map.volumes[&id]).any(is_absent)
+            {
+                self.clients.on_attachment_ended(&self.map.volumes[&id], one, true, touched);
+            }
+        }
+        if !ended.is_empty() {
             let has_opens = self.claims.delay(id, since);
             let has_locks = self.locks.delay_claims(id, since);
             // Without a claim, the node itself has reported the death of its data process.
             if has_opens || has_locks {
-                ended.into_iter().for_each(|one| self.clients.on_attachment_ended(id, one, true, touched));
+                ended.into_iter().for_each(|one| {
+                    self.clients.on_attachment_ended(&self.map.volumes[&id], one, true, touched)
+                });
                 self.await_fence(id);
             }
         }
@@ -287,6 +302,7 @@ impl ClusterState {
         let is_open = !volume.attached_nodes.is_empty();
         self.reserve(id, !owner.is_empty() && !is_open);
         self.holds.lose(id, |hold| hold.is_saved || is_taken && hold.guest != owner, touched);
+        self.claim_from_absent_hosts(id, touched);
         self.delay_opens(id, owner);
         Ok(reply)
     }
@@ -322,7 +338,7 @@ impl ClusterState {
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let id = VolumeId(command.volume);
-        let access = Access::from_message(command.access).ok_or(CommandError::Field { field: "access" })?;
+        let access = self.known_access(command.access).ok_or(CommandError::Field { field: "access" })?;
         let volume = self.changeable(id)?;
         let becomes_exclusive = access == Access::Exclusive && volume.access != access;
         self.admit(volume, if becomes_exclusive { Intent::MakeExclusive } else { Intent::Share })?;
@@ -332,6 +348,7 @@ impl ClusterState {
             (volume.last_home, volume.last_opener) = (None, None);
             touched.volumes.insert(id);
             self.reserve(id, false);
+            self.check_one_export_writes(&self.map.volumes[&id])?;
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))
     }
@@ -365,7 +382,12 @@ impl ClusterState {
         let is_needed = !command.is_forced && volume.has_path_at(node);
         if is_present && !is_needed && volume.token_for(node) == Some(token) && volume.detach(node) {
             let is_closed = volume.attached_nodes.is_empty();
-            self.clients.on_attachment_ended(id, (node, token), command.is_forced, touched);
+            self.clients.on_attachment_ended(
+                &self.map.volumes[&id],
+                (node, token),
+                command.is_forced,
+                touched,
+            );
             if is_closed && !self.has_absent_clients(id) {
                 self.map.volumes[&id].owner.clear();
             }

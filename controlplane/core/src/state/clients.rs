@@ -59,21 +59,38 @@ impl ClusterState {
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         check_owner(&new.owner)?;
         self.check_not_outdated(&volume.name, new)?;
-        if self.feature_level() >= FeatureLevel::GUARDS && is_connected(volume, new) {
-            self.clients.add(volume, new, touched);
+        if new.writer != 0 && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            self.add_writer(id, new, touched)?;
+        } else if self.feature_level() >= FeatureLevel::GUARDS && is_connected(volume, new) {
+            self.clients.add(volume, &VolumeClient { writer: 0, ..new.clone() }, touched);
         }
         Ok(Reply::Done)
     }
 
-    /// Forgets a client whose process has ended.
+    /// Forgets a client whose process has ended, or a writer whose sessions have.
     pub(super) fn forget_client(
         &mut self,
         command: &ClientOfVolume,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let ended = command.client.as_ref().ok_or(CommandError::Field { field: "client" })?;
+        if ended.writer != 0 && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            let is_meant = |client: &VolumeClient| {
+                (client.node, client.token, client.writer) == (ended.node, ended.token, ended.writer)
+            };
+            self.drop_clients(VolumeId(command.volume), is_meant, touched);
+            return Ok(Reply::Done);
+        }
         let is_meant = |client: &VolumeClient| (client.node, client.run) == (ended.node, ended.run);
-        self.drop_clients(VolumeId(command.volume), is_meant, touched);
+        // A child of the process may still write through its connection.
+        let token = self
+            .map
+            .volumes
+            .get(&VolumeId(command.volume))
+            .and_then(|volume| volume.token_for(NodeId(ended.node)));
+        let writes =
+            |client: &VolumeClient| client.writer != 0 && token.is_some_and(|token| token.0 == client.token);
+        self.drop_clients(VolumeId(command.volume), |client| is_meant(client) && !writes(client), touched);
         self.clients.forget_outdated(is_meant, touched);
         Ok(Reply::Done)
     }

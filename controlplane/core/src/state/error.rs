@@ -74,6 +74,16 @@ pub enum StateError {
     )]
     VolumeOwned { name: String, owner: String, nodes: Vec<String> },
     #[error(
+        "volume {name} has one writing host, and that is {writer}; close the volume there, or run xsan-cli volume takeover if that \
+         client has ended; for a cluster file system, run xsan-cli volume set {name} --access shared"
+    )]
+    VolumeWritten { name: String, writer: String },
+    #[error(
+        "volume {name} has one writing host, and that is NVMe host {host}; unexport it there, or export it with --read-only or \
+         --migrate; for a cluster file system, run xsan-cli volume set {name} --access shared"
+    )]
+    VolumeWrittenByNvme { name: String, host: String },
+    #[error(
         "volume {name} is a disk of running guest {}; stop the guest or detach the disk; to read it, take a snapshot; \
          if its host is dead, run volume takeover",
         guests.join(", ")
@@ -483,6 +493,8 @@ impl StateError {
             Self::VolumeNotFound { .. } | Self::VolumeIdNotFound { .. } => Code::VolumeNotFound,
             Self::VolumeAttached { .. }
             | Self::VolumeOwned { .. }
+            | Self::VolumeWritten { .. }
+            | Self::VolumeWrittenByNvme { .. }
             | Self::VolumeHeld { .. }
             | Self::HoldLost { .. }
             | Self::VolumeSaved { .. }
@@ -551,6 +563,8 @@ impl StateError {
             | Self::VolumeNotFound { name }
             | Self::VolumeAttached { name, .. }
             | Self::VolumeOwned { name, .. }
+            | Self::VolumeWritten { name, .. }
+            | Self::VolumeWrittenByNvme { name, .. }
             | Self::VolumeHeld { name, .. }
             | Self::HoldLost { name, .. }
             | Self::VolumeSaved { name, .. }

@@ -75,6 +75,10 @@ impl ClusterState {
         if wanted.mode() == HoldMode::Exclusive {
             self.admit(volume, Intent::WriteAlone)?;
         }
+        // For other volumes, the open checks this after it has fenced dead nodes.
+        if wanted.mode() == HoldMode::Exclusive && joins.is_empty() && volume.name.contains('/') {
+            self.check_no_other_writer(volume, node, [&wanted.owner, &wanted.guest])?;
+        }
         let mut conflicting = self.holds.conflicting(volume, wanted);
         conflicting.retain(|hold| hold.uuid != wanted.uuid || !joins.contains(&hold.run));
         if !conflicting.is_empty() {
@@ -92,7 +96,7 @@ impl ClusterState {
         if let Some(token) = self.map.volumes[&id].token_for(node)
             && self.map.volumes[&id].detach(node)
         {
-            self.clients.on_attachment_ended(id, (node, token), is_forced, touched);
+            self.clients.on_attachment_ended(&self.map.volumes[&id], (node, token), is_forced, touched);
             self.delay_opens(id, &self.map.volumes[&id].owner.clone());
         }
     }

@@ -5,7 +5,7 @@
 //! A lock ends when its holder unlocks it or closes the file, and with the run of xsan-pool that serves the file.
 //! The locks of a dead host end only when another client needs them
 //! 1. A lock that is refused only by locks of other nodes adds a claim.
-//! 2. The leader ends the claim at once if the host of one of these nodes is heard (see `crate::leader::locks`).
+//! 2. The leader ends the claim at once if the host of one of these nodes is heard, or away by plan (see `crate::leader::locks`).
 //! 3. Otherwise it waits until none of them may serve, and ends their attachments of the volume.
 //! 4. Once every process that may serve knows this map, `EndLockClaim` ends the locks, and the holds of guests.
 //!
@@ -17,8 +17,9 @@
 mod ranges;
 mod table;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{NodeId, VolumeId};
-use xsan_formats::proto::LockAction;
+use xsan_formats::proto::{HostPhase, LockAction};
 
 use super::command::{CommandError, EndLockClaim, LockFile, Reply, SetPoolServer};
 use super::error::StateError;
@@ -30,6 +31,30 @@ pub use table::{LockClaim, Locks};
 impl ClusterState {
     pub const fn locks(&self) -> &Locks {
         &self.locks
+    }
+
+    /// Whether a node is in maintenance, or has stopped cleanly while its host stays up. Its programs may still run.
+    pub fn is_away_by_plan(&self, node: NodeId) -> bool {
+        let phase = self.host_phase(node);
+        self.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+            && (phase == HostPhase::Stopped
+                || phase != HostPhase::Closed && self.nodes.is_in_maintenance(node))
+    }
+
+    /// Whether a clean stop of the node has to be recorded, so that its locks and holds stay.
+    pub fn has_locks_or_holds(&self, node: NodeId) -> bool {
+        self.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+            && (self.locks.has_any_at(node) || self.holds.at(node).next().is_some())
+    }
+
+    /// Lets a takeover end the locks and holds that nodes keep because they are away by plan.
+    pub(super) fn claim_from_absent_hosts(&mut self, id: VolumeId, touched: &mut Touched) {
+        let mut nodes = self.locks.nodes(id);
+        nodes.extend(self.holds.valid(id).map(|hold| NodeId(hold.node)));
+        nodes.retain(|node| self.is_away_by_plan(*node));
+        for node in nodes {
+            self.locks.take_over(id, node, self.next_version(), touched);
+        }
     }
 
     /// Replies with the locks that refuse the request. It was carried out if there are none.
@@ -51,6 +76,7 @@ impl ClusterState {
         let action = action.ok_or_else(|| StateError::LockInvalid { name: volume.name.clone() })?;
         if matches!(action, LockAction::Shared | LockAction::Exclusive) {
             self.admit(volume, Intent::WriteAlone)?;
+            self.check_no_other_writer(volume, node, ["", ""])?;
         }
         let is_exclusive = matches!(action, LockAction::Exclusive | LockAction::TestExclusive);
         let holder = Holder { node, owner: request.owner };

@@ -21,6 +21,7 @@ mod catalog;
 pub mod clients;
 mod cold;
 pub mod command;
+mod copies;
 pub mod counts;
 pub mod distrust;
 pub mod error;
@@ -63,6 +64,7 @@ pub mod tasks;
 mod truncation;
 pub mod uses;
 mod volume;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

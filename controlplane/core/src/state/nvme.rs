@@ -14,6 +14,7 @@ mod table;
 
 use std::sync::Arc;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::{EXPORTS_MAX, HOST_EXPORTS_MAX, VOLUME_EXPORTS_MAX};
 use xsan_formats::map::{Access, Volume};
@@ -49,7 +50,12 @@ impl ClusterState {
         self.map.volumes[&id].nvme.as_mut().expect("the caller has found it")
     }
 
-    fn change_export(&mut self, id: VolumeId, host: u32, touched: &mut Touched) -> &mut NvmeExport {
+    pub(super) fn change_export(
+        &mut self,
+        id: VolumeId,
+        host: u32,
+        touched: &mut Touched,
+    ) -> &mut NvmeExport {
         let exports = &mut self.change_namespace(id, touched).exports;
         exports.iter_mut().find(|export| export.host == host).expect("the caller has found it")
     }
@@ -105,6 +111,8 @@ impl ClusterState {
             return Ok(Reply::Done);
         }
         self.check_may_export(volume, &host, read_only)?;
+        let is_migrating = !read_only && self.admit_writing_export(id, &host, new.migrates, touched)?;
+        let volume = &self.map.volumes[&id];
         if let Some(old) = old {
             let number = if old.was_writable {
                 self.nvme.new_number(&mut self.nvme_edit(touched))?
@@ -112,7 +120,8 @@ impl ClusterState {
                 old.number
             };
             // It gets a new path, so that no write lands behind the change.
-            let changed = NvmeExport { read_only, number, was_writable: read_only, ..old.without_path() };
+            let changed =
+                NvmeExport { read_only, number, was_writable: read_only, is_migrating, ..old.without_path() };
             *self.change_export(id, host.id, touched) = changed;
             return Ok(Reply::Done);
         }
@@ -132,7 +141,7 @@ impl ClusterState {
         }
         let first = || Box::new(NvmeNamespace { uuid: new.uuid.clone(), ..Default::default() });
         self.map.volumes[&id].nvme.get_or_insert_with(first).number = number;
-        let export = NvmeExport { host: host.id, read_only, number, ..NvmeExport::default() };
+        let export = NvmeExport { host: host.id, read_only, number, is_migrating, ..NvmeExport::default() };
         self.change_namespace(id, touched).exports.push(export);
         let volumes = &mut self.change_host(host.id, touched).volumes;
         volumes.insert(volumes.partition_point(|other| *other < id.0), id.0);
@@ -198,6 +207,28 @@ impl ClusterState {
             self.delay_opens(id, &self.map.volumes[&id].owner.clone());
         }
         Ok(Reply::Done)
+    }
+
+    /// The hosts that end with a user, because it is the last one of its tenant.
+    pub fn hosts_ending_with(&self, user: &str) -> Vec<String> {
+        let own = self
+            .roster()
+            .last_of_tenant(user)
+            .filter(|_| self.feature_level() >= FeatureLevel::SAFE_DEFAULTS);
+        self.nvme
+            .hosts
+            .iter()
+            .filter(|host| own.is_some_and(|own| own.covers(&host.name)))
+            .map(|host| host.name.clone())
+            .collect()
+    }
+
+    /// Deletes a host with its exports.
+    pub(super) fn expel_nvme_host(&mut self, name: &str, touched: &mut Touched) -> Result<(), StateError> {
+        for volume in self.nvme_host(name)?.volumes.clone() {
+            self.unexport_volume(&UnexportVolume { volume, host: name.to_owned() }, touched)?;
+        }
+        self.nvme.remove(name, &mut self.nvme_edit(touched))
     }
 
     pub(super) fn remove_export(&mut self, id: VolumeId, host: u32, touched: &mut Touched) {

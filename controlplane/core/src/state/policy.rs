@@ -2,8 +2,8 @@
 //!
 //! A volume follows its policy: a change of the policy changes the volume.
 //! Values that the volume was given by itself stay, until it gets another policy.
-//! A volume with an unknown policy name has the values of the policy `default`, and follows none.
-//! So do volumes from below feature level `POLICIES`, where the name had no meaning.
+//! Below feature level `SAFE_DEFAULTS`, a volume with an unknown policy name got the values of `default`. It follows no policy.
+//! Nor do volumes from below feature level `POLICIES`, where the name had no meaning.
 //!
 //! Invariant: a policy that a volume follows exists.
 
@@ -24,6 +24,7 @@ use xsan_formats::proto::{LimitsChange, PolicyChange, SnapshotRule};
 
 use super::cold::{replicas_min, with_cold_fields};
 use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
+use super::copies::REPLICAS_SAFE;
 use super::error::StateError;
 use super::limits::{changed_limits, with_own};
 use super::{ClusterState, Touched, VolumePrivate, check_name};
@@ -72,8 +73,11 @@ impl ClusterState {
             None if has_policies => self.policies.get(DEFAULT).unwrap_or_default(),
             followed => followed.unwrap_or_default(),
         };
-        let default_count = new.default_replica_count.max(replicas_min(policy.erasure));
-        let counts = [new.replica_count, policy.replica_count, default_count];
+        let is_open = [new.replica_count, policy.replica_count, new.default_replica_count] == [0; 3]
+            && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+        let default_count = if is_open { self.fitting_count(&policy) } else { new.default_replica_count };
+        let counts =
+            [new.replica_count, policy.replica_count, default_count.max(replicas_min(policy.erasure))];
         let replica_count = counts.into_iter().find(|count| *count != 0).unwrap_or_default();
         let own_durability = new.durability_is_given || new.durability != Durability::default();
         FirstValues {
@@ -87,6 +91,7 @@ impl ClusterState {
                 follows_policy,
                 own_durability: own_durability && has_policies,
                 own_replica_count: new.replica_count != 0 && has_policies,
+                awaits_third_replica: is_open && replica_count < REPLICAS_SAFE,
                 ..VolumePrivate::default()
             },
         }
@@ -198,7 +203,7 @@ impl ClusterState {
         self.give_policy(VolumeId(command.volume), &policy, command.related, touched)
     }
 
-    fn policy_named(&self, name: &str) -> Result<Policy, StateError> {
+    pub(super) fn policy_named(&self, name: &str) -> Result<Policy, StateError> {
         self.policies.get(name).ok_or_else(|| StateError::PolicyNotFound { name: name.to_owned() })
     }
 

@@ -1,6 +1,6 @@
 //! The command that changes the roster: the keys of nodes and users, and the steps that make a cluster secure.
 //!
-//! Invariant: the access keys of a user end with the user.
+//! Invariant: the access keys of a user end with the user, and the NVMe hosts of a tenant with its last user.
 
 mod identities;
 mod peers;
@@ -36,7 +36,15 @@ impl ClusterState {
             let problem = format!("it needs peer {name}; delete the mirror first");
             return Err(StateError::MirrorRefused { name: mirror.name.clone(), problem });
         }
+        let hosts = if let Change::RemoveUser(user) = change {
+            self.hosts_ending_with(&user.name)
+        } else {
+            Vec::new()
+        };
         self.identities.change(change, &self.map, &mut Edit::new(self.next_version(), touched))?;
+        if self.roster().users.len() < user_count {
+            hosts.iter().try_for_each(|host| self.expel_nvme_host(host, touched))?;
+        }
         if let Change::RemoveUser(user) = change
             && self.roster().users.len() < user_count
             && self.catalog.keys.iter().any(|key| key.user == user.name)

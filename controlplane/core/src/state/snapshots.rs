@@ -278,7 +278,7 @@ impl ClusterState {
             created_unix_ms: new.created_unix_ms,
             attached_nodes: Vec::new(),
             tokens: Vec::new(),
-            access: source.access,
+            access: if source.access == Access::Any { self.default_access() } else { source.access },
             owner: String::new(),
             limits,
             snapshot_of: None,
@@ -298,6 +298,7 @@ impl ClusterState {
             follows_policy: private.follows_policy,
             own_durability: private.own_durability,
             own_replica_count: private.own_replica_count,
+            awaits_third_replica: private.awaits_third_replica,
             own_limits,
             ends_clean: self.volumes.ends_clean(VolumeId(new.snapshot)),
             ..VolumePrivate::default()

@@ -44,6 +44,10 @@ impl ClusterState {
         if !new.policy.is_empty() {
             check_name("policy", &new.policy)?;
         }
+        if !new.policy.is_empty() && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            self.policy_named(&new.policy)?;
+        }
+        self.known_access(command.access).ok_or(CommandError::Field { field: "access" })?;
         check_size(&new.name, new.size_bytes)?;
         let new = &self.with_policy_of_pool(new);
         if let Some(volume) = self.map.volume_named(&new.name) {

@@ -34,7 +34,12 @@ pub(super) async fn delete_host(mut action: Action) -> Outcome {
 
 pub(super) async fn export(mut action: Action) -> Outcome {
     let (volume, host) = (action.own("volume", "volume")?, action.own("host", "NVMe host")?);
-    let request = proto::ExportVolumeRequest { volume, host, read_only: action.fields.flag("read_only")? };
+    let request = proto::ExportVolumeRequest {
+        volume,
+        host,
+        read_only: action.fields.flag("read_only")?,
+        ..Default::default()
+    };
     let status = change!(action, ExportVolume, request);
     Ok(value(ExportView::all(&status).next()))
 }

@@ -24,6 +24,7 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         name: action.fields.text("name")?,
         policy: action.fields.text("policy")?,
         related: action.fields.flag("related")?,
+        lowers_protection: action.fields.flag("lower_protection")?,
         dry_run: action.is_trial(),
         delete_snapshots: Vec::new(),
     };

@@ -23,7 +23,13 @@ pub(super) async fn create(mut action: Action) -> Outcome {
     let rights =
         Some(Rights { prefix: action.fields.or_default("prefix")?, uid, gid: uid, ..Rights::of(role) });
     let key = Key::generate();
-    let request = proto::CreateUserRequest { name: name.clone(), rights, public_key: key.public().to_hex() };
+    let hands_over = action.fields.flag("hand_over")?;
+    let request = proto::CreateUserRequest {
+        name: name.clone(),
+        rights,
+        public_key: key.public().to_hex(),
+        hands_over,
+    };
     let certificate = change!(action, CreateUser, request);
     let credentials = Credentials::new(key, certificate)
         .ok_or_else(|| Failure::new(Code::Internal, "the certificate does not fit its key"))?;

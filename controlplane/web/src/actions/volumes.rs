@@ -42,6 +42,7 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
         name: action.own("name", "volume")?,
         policy: action.fields.or_default("policy")?,
         related: action.fields.flag("related")?,
+        lowers_protection: action.fields.flag("lower_protection")?,
         dry_run: action.is_trial(),
         ..Default::default()
     };

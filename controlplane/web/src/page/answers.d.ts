@@ -208,6 +208,7 @@ type NodePlan = Speed &
     fullest_node: string;
     fullest_percent: number;
     volumes_open: string[];
+    volumes_on_one_disk: string[];
   };
 type Move = Speed &
   Record<'bytes_max' | 'bytes_free' | `failures_survived_${'before' | 'after'}`, number> &

@@ -48,13 +48,14 @@ impl<V: Volumes> Gateway<V> {
     async fn serve_tcp(self, socket: OwnedFd, peer: SocketAddr) -> io::Result<()> {
         let stream = accept::tcp_stream(socket, peer)?;
         let tcp_ends = stream.local_addr().map(|own| vec![peer, own]).unwrap_or_default();
-        let opener = Opener { owner: peer.ip().to_string(), pid: 0, tcp_ends };
+        let opener = Opener { owner: peer.ip().to_string(), tcp_ends, ..Opener::default() };
         self.serve(stream, peer, opener, Some(peer.ip())).await;
         Ok(())
     }
 
     async fn serve_unix(self, socket: OwnedFd) -> io::Result<()> {
-        let opener = Opener { pid: os::peer_pid(&socket), ..Opener::default() };
+        let is_unprivileged = !xsan_common::host::accounts::is_operator(&socket);
+        let opener = Opener { pid: os::peer_pid(&socket), is_unprivileged, ..Opener::default() };
         self.serve(UnixStream::from_std(socket.into())?, "unix", opener, None).await;
         Ok(())
     }

@@ -1,4 +1,6 @@
-//! Decides which exports a client may see and open. A client of a Unix socket may use all.
+//! Decides which exports a client may see and open.
+//!
+//! An operator on the Unix socket may use all. For other users of that socket, the control process decides at the open.
 //!
 //! Invariant: a refusal does not show whether the export exists.
 
@@ -7,12 +9,13 @@ use std::net::IpAddr;
 use xsan_formats::error::Code;
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::{Role, Roster};
-use xsan_trust::{Caller, Guard, Peer, Proof, tls};
+use xsan_trust::{Caller, Guard, Peer, Proof, is_own_user, tls};
 
 use super::Closed;
 use super::wire::reply;
 use crate::net::handshake::Handshake;
 use crate::net::stream::{self, Reader, Socket, Writer};
+use crate::volume::request::Opener;
 
 /// The kind of an option's error, and its text.
 pub(super) type Refusal = (u32, String);
@@ -23,6 +26,8 @@ pub(super) struct Access<'a> {
     /// `None`: it uses a Unix socket.
     peer: Option<Peer>,
     is_tls: bool,
+    /// See `Opener::is_unprivileged`.
+    is_unprivileged: bool,
 }
 
 /// Only a node's own processes may open the volumes of buckets and file systems.
@@ -33,8 +38,11 @@ fn may_open(caller: &Caller, roster: &Roster, export: &str) -> bool {
 }
 
 impl<'a> Access<'a> {
-    pub fn new(guard: &'a Guard, address: Option<IpAddr>) -> Self {
-        Self { guard, peer: address.map(|address| Peer::at(address, Proof::None)), is_tls: false }
+    pub fn new(guard: &'a Guard, address: Option<IpAddr>, opener: &Opener) -> Self {
+        let is_own = matches!(opener.tcp_ends[..], [client, gateway] if is_own_user(client, gateway));
+        let peer =
+            address.map(|address| Peer::at(address, if is_own { Proof::OwnUser } else { Proof::None }));
+        Self { guard, peer, is_tls: false, is_unprivileged: opener.is_unprivileged }
     }
 
     /// Lets a client on TCP wait while this node may not know that its user was deleted.
@@ -80,7 +88,7 @@ impl<'a> Access<'a> {
     /// Lets the roster close the connection once its client may no longer use `export`.
     pub fn bind_to<S: Socket>(&self, reader: &Reader<S>, export: &str) {
         let Some((watch, peer)) = reader.watch().zip(self.peer.clone()) else { return };
-        if !self.is_tls {
+        if peer.proof == Proof::None && !self.is_tls {
             watch.note_plain("nbd");
         }
         let export = export.to_owned();
@@ -95,7 +103,10 @@ impl<'a> Access<'a> {
     /// Whether the client may learn this name.
     pub fn sees(&self, export: &str) -> bool {
         let roster = &self.guard.trust.view().roster;
-        self.peer.as_ref().is_none_or(|peer| may_open(&peer.caller(roster), roster, export))
+        match &self.peer {
+            Some(peer) => may_open(&peer.caller(roster), roster, export),
+            None => !(self.is_unprivileged && roster.is_secure()),
+        }
     }
 
     /// Checks that the client may use `export`, or with `None` any export. Records a refusal.

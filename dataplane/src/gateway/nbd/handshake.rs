@@ -345,8 +345,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
     async fn attach(&self, name: &str) -> Result<Attachment<V>, Refusal> {
         let (name, owner) = split_owner(name);
         let opener = Opener { owner: owner.unwrap_or(&self.opener.owner).to_owned(), ..self.opener.clone() };
-        let export = self.volumes.open(name, opener).await?;
-        Ok(Attachment { volumes: self.volumes.clone(), export })
+        Attachment::open(self.volumes, name, opener).await
     }
 }
 

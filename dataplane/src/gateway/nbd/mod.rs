@@ -274,7 +274,7 @@ impl<V: Volumes> Gateway<V> {
     ) -> Result<(), Closed> {
         let (socket, guard) = (stream.as_raw_fd(), &self.options.guard);
         let (reader, mut writer) = stream::split(stream, address.map(|address| (&guard.trust, address)));
-        let (mut receiver, access) = (Receiver::new(reader), Access::new(guard, address));
+        let (mut receiver, access) = (Receiver::new(reader), Access::new(guard, address, opener));
         let (timeout, local) = (self.options.handshake_timeout, address.is_none().then_some(socket));
         match handshake::negotiate(
             (&mut receiver, &mut writer, local),

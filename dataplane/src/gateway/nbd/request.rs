@@ -15,12 +15,12 @@ use xsan_formats::units::PAGE_SIZE;
 use super::Closed;
 use super::rules;
 use super::session::{Context, End};
-use super::wire::{self, Failure, Request, command};
+use super::wire::{self, Errno, Failure, Request, command};
 use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::outbox::push_plain;
 use crate::gateway::pieces::{self, Piece};
-use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Segment, Segments, Volumes};
+use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Refusal, Segment, Segments, Volumes};
 
 /// Longest range that one block status request examines. The client asks again for the rest.
 const BLOCK_STATUS_BYTES_MAX: u64 = 256 << 20;
@@ -93,6 +93,20 @@ impl<V: Volumes> Context<V> {
             } else {
                 out.push_head(&wire::simple_reply(request.cookie, Some(error.errno)));
             }
+        });
+    }
+
+    /// Replies that the client may not write. Only a structured reply has room for the reason, so the log has it too.
+    pub fn refuse_writer(&self, cookie: u64, errno: Errno, refusal: &Refusal, permit: Permit) {
+        self.counters.failed_requests.fetch_add(1, Ordering::Relaxed);
+        let message = format!("error {:?}: {}", refusal.code, refusal.reason());
+        if !self.failure_logged.replace(true) {
+            xsan_common::warn_limited!(volume = %self.attachment.export.name, "an NBD client may not write: {message}");
+        }
+        let reply = self.agreed.structured.then(|| wire::chunk_message(cookie, errno, &message, None, true));
+        self.outbox.push([permit], |out| match &reply {
+            Some(reply) => out.push_head(reply),
+            None => out.push_head(&wire::simple_reply(cookie, Some(errno))),
         });
     }
 

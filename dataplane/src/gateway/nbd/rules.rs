@@ -31,6 +31,13 @@ pub enum Command {
     ListBlocks,
 }
 
+impl Command {
+    /// Whether it changes the content of the volume.
+    pub const fn changes(self) -> bool {
+        matches!(self, Self::Write { .. } | Self::Trim { .. } | Self::WriteZeroes { .. })
+    }
+}
+
 /// Options that the client negotiated in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Agreed {

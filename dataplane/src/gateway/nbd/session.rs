@@ -25,6 +25,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use monoio::io::{AsyncReadRent, AsyncWriteRent};
+use xsan_formats::error::Retry;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::map::Limits;
 use xsan_formats::units::PAGE_SIZE;
@@ -43,7 +44,9 @@ use crate::gateway::outbox::Outbox;
 use crate::gateway::pieces::{self, Piece};
 use crate::gateway::{Attachment, Counters};
 use crate::net::receive::Receiver;
-use crate::volume::request::{BlockOperation, Client, Peer, Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX};
+use crate::volume::request::{
+    BlockOperation, Client, Peer, Present, Refusal, Volumes, ZEROES_BYTES, ZEROES_PARTS_MAX,
+};
 
 /// Number of times that a client's progress is checked within the stall timeout.
 const STALL_CHECKS: u32 = 4;
@@ -299,12 +302,22 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
         let context = Rc::clone(&self.context);
         context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let checked = context.check(&request);
-        if let Ok((command, limits)) = checked
-            && (limits != Limits::default() || context.attachment.volumes.tenant(context.volume()).is_some())
-        {
-            context.wait_for_limits(command, request.length).await;
+        let mut refusal = None;
+        if let Ok((command, present)) = checked {
+            if present.has_one_writer && command.changes() && !context.attachment.may_write() {
+                // The future of each request is as large as its largest step.
+                refusal = Box::pin(context.attachment.begin_writing()).await.err();
+            }
+            if present.limits != Limits::default()
+                || context.attachment.volumes.tenant(context.volume()).is_some()
+            {
+                context.wait_for_limits(command, request.length).await;
+            }
         }
-        match checked.map(|(command, _)| command) {
+        let refused = |refusal: &Refusal| {
+            Err(if refusal.code.retry() == Retry::Never { Errno::Perm } else { Errno::Io })
+        };
+        match refusal.as_ref().map_or(checked.map(|(command, _)| command), refused) {
             Err(error) => {
                 if request.command == command::WRITE
                     && rules::place_in_window(&request, context.agreed).is_none()
@@ -315,7 +328,10 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
                     self.receiver.skip(request.length).await?;
                 }
                 let permit = context.budget.admit(Slots::NONE).await;
-                context.refuse(&request, error.into(), permit);
+                match refusal {
+                    Some(refusal) => context.refuse_writer(request.cookie, error, &refusal, permit),
+                    None => context.refuse(&request, error.into(), permit),
+                }
                 Ok(())
             }
             Ok(Command::Write { fua }) => self.on_write(&request, fua).await,
@@ -452,9 +468,9 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
 
 impl<V: Volumes> Context<V> {
     /// Returns the request's command if the volume's present size allows it, and the volume's limits.
-    fn check(&self, request: &Request) -> Result<(Command, Limits), Errno> {
+    fn check(&self, request: &Request) -> Result<(Command, Present), Errno> {
         let present = self.attachment.volumes.present(self.volume()).ok_or(Errno::Shutdown)?;
-        Ok((rules::check(request, self.agreed, present.size_bytes)?, present.limits))
+        Ok((rules::check(request, self.agreed, present.size_bytes)?, present))
     }
 
     /// Waits until the volume's limits allow a request. It holds no buffers meanwhile.

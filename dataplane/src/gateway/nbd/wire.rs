@@ -502,10 +502,15 @@ pub fn chunk_hole(cookie: u64, offset: u64, length: u32, done: bool) -> [u8; CHU
 /// An error chunk for the part of the request that begins at `offset`, or without one for all of it.
 pub fn chunk_error(cookie: u64, failure: Failure, offset: Option<u64>, done: bool) -> Vec<u8> {
     let message = failure.loss.map_or_else(String::new, |code| format!("error {code:?}: {}", code.what()));
+    chunk_message(cookie, failure.errno, &message, offset, done)
+}
+
+/// Like `chunk_error`, with any message.
+pub fn chunk_message(cookie: u64, errno: Errno, message: &str, offset: Option<u64>, done: bool) -> Vec<u8> {
     let kind = if offset.is_some() { chunk::ERROR_OFFSET } else { chunk::ERROR };
     let rest = Vec::from_iter(message.bytes().chain(offset.into_iter().flat_map(u64::to_be_bytes)));
     let head = chunk_head(cookie, kind, done, 6 + rest.len());
-    let (error, message_length) = ((failure.errno as u32).into(), (message.len() as u16).into());
+    let (error, message_length) = ((errno as u32).into(), (message.len() as u16).into());
     [ChunkErrorBytes { head, error, message_length }.as_bytes(), &rest].concat()
 }
 

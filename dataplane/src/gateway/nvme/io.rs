@@ -107,6 +107,8 @@ pub(super) struct Path {
     has_limits: bool,
     lost_in: u64,
     pub is_read_only: bool,
+    /// The source of a migration may still write.
+    is_migrating: bool,
 }
 
 /// Data is placed in its buffer as it lies in its pages, so that whole pages reach the devices without a copy.
@@ -208,6 +210,7 @@ impl Queue {
             has_limits,
             lost_in: export.lost_in,
             is_read_only: export.read_only,
+            is_migrating: export.is_migrating,
         }))
     }
 
@@ -265,6 +268,10 @@ impl Queue {
         };
         let used = self.used(id)?;
         let mut path = self.path(&used, needs).await?;
+        while path.is_migrating && needs == Use::Write && opcode != FLUSH {
+            Box::pin(self.end_migration(&used)).await?;
+            path = self.path(&used, needs).await?;
+        }
         used.has_limits.set(path.has_limits);
         if needs == Use::Write && path.is_read_only {
             return if opcode == FLUSH { Ok(Data::None) } else { Err(Status::WRITE_PROTECTED.into()) };

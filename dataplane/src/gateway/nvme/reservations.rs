@@ -57,11 +57,27 @@ impl Queue {
         command: &Command,
         data: &[u8],
     ) -> Result<(), Stop> {
-        let (mut request, controller) = (decode(command, data)?, self.of_io());
+        let request = decode(command, data)?;
         if path.is_read_only {
             // Otherwise a host that may only read could shut the writers out.
             return Err(Status::WRITE_PROTECTED.into());
         }
+        self.ask_cluster(used, request).await
+    }
+
+    /// Makes the source of a migration read-only. Returns once no write of the source can land.
+    pub(super) async fn end_migration(&self, used: &Used) -> Result<(), Stop> {
+        if used.namespace.state().reservation.is_some() {
+            // Another write has asked already.
+            monoio::time::sleep(MAP_CHECKED).await;
+            return Ok(());
+        }
+        let request = NvmeReservationRequest { action: Action::EndMigration.into(), ..Default::default() };
+        self.ask_cluster(used, request).await
+    }
+
+    async fn ask_cluster(&self, used: &Used, mut request: NvmeReservationRequest) -> Result<(), Stop> {
+        let controller = self.of_io();
         request.volume = used.volume.0;
         (request.serial, request.host_id) =
             (*controller.serial.get().expect("it is active"), controller.path.host_id.clone());

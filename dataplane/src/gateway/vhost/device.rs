@@ -175,8 +175,12 @@ impl<V: Volumes> Device<V> {
         // The control plane takes all clients of this host for one owner.
         let entry = self.connection.enter(export.is_exclusive).ok_or(None)?;
         let opener = Opener { pid: self.connection.pid, ..Opener::default() };
-        let export = self.volumes.open(&export.name, opener).await.map_err(Some)?;
-        Ok(Opened { attachment: Attachment { volumes: self.volumes.clone(), export }, _entry: entry })
+        let attachment = Attachment::open(&self.volumes, &export.name, opener).await.map_err(Some)?;
+        // Its queues run on several shards, so the disk counts as a writer from its start.
+        if self.volumes.present(self.volume).is_some_and(|present| present.has_one_writer) {
+            attachment.begin_writing().await.map_err(Some)?;
+        }
+        Ok(Opened { attachment, _entry: entry })
     }
 
     /// Opens the volume, however long that takes, while a queue needs it.

@@ -112,6 +112,12 @@ impl Transport for FakeTransport {
         Box::pin(async { Err(Code::NotFound.into()) })
     }
 
+    fn begin_writing(&self, _: VolumeId, _: Opener) -> Decision<()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn end_writing(&self, _: VolumeId, _: &str) {}
+
     fn admit_guest(&self, _: VolumeId, _: u32) -> Decision<()> {
         Box::pin(async { Ok(()) })
     }

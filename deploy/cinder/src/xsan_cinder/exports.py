@@ -103,14 +103,14 @@ class Exports:
             raise XsanError(f"host {connector.get('host')} has no NQN; install nvme-cli there")
         if not (connector.get("multipath") and connector.get("nvme_native_multipath")):
             LOG.warning("Host %s does not use multipath, so its I/O stops while one node is down", connector.get("host"))
-        # `health` warns about several writers unless the volume is shared.
-        access = "shared" if is_multiattach else "any"
-        if self._cli.run("volume", "info", name)["access"] != access:
-            self._cli.run("volume", "set", name, "--access", access)
+        access = self._cli.run("volume", "info", name)["access"]
+        if access == "exclusive" or (access == "shared") != is_multiattach:
+            self._cli.run("volume", "set", name, "--access", "shared" if is_multiattach else "one-writer")
         gate = self._gate(name, connector)
         # Without the second lock, another attach could replace the host before it has the export.
         with gate.lock, self._locks.setdefault(nqn, threading.Lock()):
-            export = self._change("export", name, "--host", self._prepare_host(connector))
+            # Nova attaches a volume to a second host only to migrate or evacuate its instance.
+            export = self._change("export", name, "--host", self._prepare_host(connector), "--migrate")
             gate.note_attach()
         if not export["portals"]:
             raise XsanError("no node serves NVMe; xsan-cli health shows why")

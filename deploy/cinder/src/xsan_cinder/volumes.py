@@ -176,7 +176,7 @@ class Volumes:
             return True
         # Tenants may not change a policy. And the data of related volumes moves only together, which would retype them all.
         with ignoring(Code.DENIED, Code.DATA_SHARED, Code.VOLUME_MOVING):
-            self._cli.run("volume", "set", volume["name"], "--policy", policy)
+            self._cli.run("volume", "set", volume["name"], "--policy", policy, "--lower-protection")
             return True
         return False
 

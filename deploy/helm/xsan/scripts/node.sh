@@ -31,7 +31,7 @@ rm -f "$TOKEN"
 if ! is_member; then (fetch_token &); fi
 
 options=(--join-cluster)
-if [ "$HOST_NAME" = "$(</etc/xsan/founder)" ]; then options=(--init-cluster --secure "$@"); fi
+if [ "$HOST_NAME" = "$(</etc/xsan/founder)" ]; then options=(--init-cluster "$@"); fi
 config=/etc/xsan/$HOST_NAME.conf
 if [ ! -e "$config" ]; then
     # A new installation does not choose a host that has got a taint since. Its replicas would be lost without a word.

@@ -1,5 +1,5 @@
 {{- $hosts := (include "xsan.hosts" . | fromYaml).list }}
-{{- $common := mergeOverwrite (dict "storage" (dict "default_replica_count" (min 3 (len $hosts)))) (deepCopy .Values.config) }}
+{{- $common := mergeOverwrite (dict "storage" (ternary (dict "default_replica_count" 1) (dict) (eq (len $hosts) 1))) (deepCopy .Values.config) }}
 {{- $peers := list }}
 apiVersion: v1
 kind: ConfigMap

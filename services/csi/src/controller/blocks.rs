@@ -10,6 +10,7 @@
 use tokio::time::{Instant, sleep};
 use xsan_client::{CLOSE_WAIT, once_closed};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::{
     Access, CreateVolumeRequest, ResizeVolumeRequest, SetVolumePolicyRequest, Volume,
 };
@@ -34,6 +35,7 @@ pub fn original_name(name: &str) -> String {
 }
 
 impl Wanted {
+    /// In the request for a new volume, `Any` stands for the default of the cluster.
     const fn access(&self) -> Access {
         if self.has_several_writers { Access::Shared } else { Access::Any }
     }
@@ -131,8 +133,13 @@ impl Controller {
         if let Some(policy) = wanted.policy.as_ref().filter(|policy| **policy != clone.policy) {
             self.set_block_policy(&clone.name, policy).await?;
         }
-        if clone.access() != wanted.access() {
-            self.client.set_volume_access(&clone.name, wanted.access().into()).await?;
+        if (clone.access() == Access::Shared) != wanted.has_several_writers
+            || clone.access() == Access::Exclusive
+        {
+            let level = FeatureLevel::from_message(self.client.get_map_of_nodes().await?.feature_level);
+            let has_rule = level >= FeatureLevel::SAFE_DEFAULTS && !wanted.has_several_writers;
+            let access = if has_rule { Access::OneWriter } else { wanted.access() };
+            self.client.set_volume_access(&clone.name, access.into()).await?;
         }
         self.client.flatten_volume(&clone.name).await?;
         Ok(size_bytes)
@@ -153,8 +160,13 @@ impl Controller {
     }
 
     pub(super) async fn set_block_policy(&self, name: &str, policy: &str) -> Result<()> {
-        let request =
-            SetVolumePolicyRequest { name: name.to_owned(), policy: policy.to_owned(), ..Default::default() };
+        // An administrator has written the policy into the class that the claim names.
+        let request = SetVolumePolicyRequest {
+            name: name.to_owned(),
+            policy: policy.to_owned(),
+            lowers_protection: true,
+            ..Default::default()
+        };
         Ok(self.client.set_volume_policy(request).await.map(drop)?)
     }
 

@@ -129,6 +129,7 @@ impl Controller {
             kind: StoreKind::Files.into(),
             name: name.to_owned(),
             policy: policy.to_owned(),
+            lowers_protection: true,
             ..Default::default()
         };
         Ok(self.client.set_store_policy(request).await.map(drop)?)

@@ -239,9 +239,12 @@ impl Host {
     /// If a silent host has the lock, this waits until the cluster has fenced that host.
     fn open_locked(&self, name: &str, capability: &Capability) -> Result<File> {
         // xsan-pool would wait for a node that is away, and could not report the reason.
-        Handle::current().block_on(self.client.get_volume(name))?;
-        let (file, path) = (self.open(name, !capability.is_read_only)?, self.pools.join(name));
+        let holders = Handle::current().block_on(self.client.get_volume(name))?.locked_by;
         let is_shared = capability.is_shared || capability.is_read_only;
+        if !capability.is_read_only {
+            Handle::current().block_on(self.take_from_stopped_nodes(name, &holders))?;
+        }
+        let (file, path) = (self.open(name, !capability.is_read_only)?, self.pools.join(name));
         // KubeVirt shares a disk only to migrate. Its guest on a silent host must not write beside the next one.
         if capability.is_shared && !capability.is_read_only {
             kernel::challenge_locks(&file).at(&path)?;
@@ -253,6 +256,19 @@ impl Host {
         // The device takes its size from the kernel's cache, which this refreshes.
         kernel::present_attributes(&file).at(&path)?;
         Ok(file)
+    }
+
+    /// A node that has stopped cleanly keeps its locks. Kubernetes stages such a claim elsewhere only after it has given that host up.
+    async fn take_from_stopped_nodes(&self, name: &str, holders: &[String]) -> Result<()> {
+        for node in holders {
+            if self.client.get_node(node).await?.state != "down" {
+                return Ok(());
+            }
+        }
+        if !holders.is_empty() {
+            xsan_client::once_closed(|| self.client.take_over_volume(name, "")).await?;
+        }
+        Ok(())
     }
 
     pub fn unstage(&self, id: &VolumeId, staging: &Path) -> Result<()> {

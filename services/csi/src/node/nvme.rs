@@ -44,6 +44,10 @@ impl Volume<'_> {
         std::fs::create_dir_all(staging).at(staging)?;
         File::create(staging.join(MARK)).and_then(|_| File::open(staging)?.sync_all()).at(staging)?;
         run(async {
+            // The cluster refuses a second writing host.
+            if !capability.is_read_only {
+                self.check_alone(self.host, capability).await?;
+            }
             let mapped = self.initiator().map(self.client, self.name, capability.is_read_only).await?;
             mapped
                 .missing_paths
@@ -54,14 +58,19 @@ impl Volume<'_> {
             if capability.is_read_only {
                 return Ok(device);
             }
-            let others =
-                exports::end_absent(self.client, self.name, Some(HostView::of(&mapped.host).name)).await?;
-            // KubeVirt shares a disk only to migrate. So a shared writer fences the absent hosts too.
-            if others.is_empty() || capability.is_shared {
-                return Ok(device);
-            }
-            Err(Error::InUse { id: self.name.to_owned(), nodes: others.join(", ") })
+            // Another host may have begun at the same time.
+            self.check_alone(HostView::of(&mapped.host).name, capability).await.map(|()| device)
         })
+    }
+
+    /// Ends the exports to absent hosts, and refuses a volume that another host is connected to, unless it is shared.
+    async fn check_alone(&self, own: &str, capability: &Capability) -> Result<()> {
+        // KubeVirt shares a disk only to migrate. So a shared writer fences the absent hosts too.
+        let others = exports::end_absent(self.client, self.name, Some(own)).await?;
+        if others.is_empty() || capability.is_shared {
+            return Ok(());
+        }
+        Err(Error::InUse { id: self.name.to_owned(), nodes: others.join(", ") })
     }
 
     /// Flushes the device, and ends the export. A device that has failed must end too.

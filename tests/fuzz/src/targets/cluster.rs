@@ -134,7 +134,7 @@ fn new_volume(name: &str, replica_count: u8) -> Command {
             name: name.to_owned(),
             size_bytes: 1 << 30,
             replica_count,
-            policy: "gold".to_owned(),
+            policy: "default".to_owned(),
             durability: Durability::EveryWrite,
             durability_is_given: false,
             access: Default::default(),
@@ -293,6 +293,8 @@ pub fn commands() -> Vec<Command> {
             links: vec![proto::DistrustedLinks { from: 1, control: vec![2], data: vec![2, 3], meta: vec![] }],
             isolated: vec![1],
         }),
+        Command::SetWrittenCount(proto::command::SetWrittenCount { node: 1, replica_count: 3 }),
+        Command::GrowVolume(proto::command::GrowVolume { volume: 1 }),
         Command::SetClientAddresses(proto::command::SetClientAddresses {
             node: 1,
             addresses: vec!["10.1.0.1".into()],

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 use xsan_protocol::ids::ClusterId;
 
+use crate::cluster::Answer;
 use crate::cluster::network::Network;
 use crate::faults::namespace::Namespace;
 use crate::faults::seccomp;
@@ -48,6 +49,8 @@ pub struct NodeOptions {
     /// Declares that the devices have no volatile cache.
     pub is_write_through: bool,
     pub security: Security,
+    /// `storage.default_replica_count`. Most tests count the space and the failures of two replicas.
+    pub default_replica_count: Option<u8>,
     /// Whether the node with an index must not use io_uring. With `XSAN_NO_IO_URING` set, none may by default.
     pub forbids_io_uring: fn(usize) -> bool,
     /// Changes the configuration of a node. It gets the path of the node's data directory, which does not exist yet.
@@ -80,6 +83,7 @@ impl Default for NodeOptions {
             s3_domain: None,
             is_write_through: false,
             security: Security::Open,
+            default_replica_count: Some(2),
             forbids_io_uring: |_| std::env::var_os("XSAN_NO_IO_URING").is_some(),
             configure: |_, _| {},
         }
@@ -148,6 +152,7 @@ pub struct Node {
     log: PathBuf,
     namespace: Option<Namespace>,
     forbids_io_uring: bool,
+    security: Security,
     running: Option<Running>,
 }
 
@@ -205,6 +210,9 @@ impl Node {
             "storage": { "devices": devices },
             "logging": { "level": options.log_level },
         });
+        if let Some(count) = options.default_replica_count {
+            config["storage"]["default_replica_count"] = count.into();
+        }
         // Earlier releases do not know these fields.
         if options.is_write_through {
             config["storage"]["write_cache"] = "none".into();
@@ -226,6 +234,7 @@ impl Node {
             log: directory.join(format!("{name}.log")),
             namespace: network.namespace(index),
             forbids_io_uring: (options.forbids_io_uring)(index),
+            security: options.security,
             running: None,
             name,
         })
@@ -251,6 +260,17 @@ impl Node {
             FirstStart::Join(address) => {
                 command.args(["--join-cluster", "--join-address"]).arg(address.to_string())
             }
+        };
+        // Releases before 0.6.0 are open without an option.
+        let is_secure_by_default =
+            || Answer::of(self.command().arg("--help")).is_ok_and(|help| help.stdout.contains("--open"));
+        match (self.security, how) {
+            (Security::Open, _) => command.args(is_secure_by_default().then_some("--open")),
+            (Security::Secure, FirstStart::Init) => {
+                command.args((!is_secure_by_default()).then_some("--secure"))
+            }
+            (Security::TrustedNetwork, FirstStart::Init) => command.args(["--secure", "--trusted-network"]),
+            _ => &mut command,
         };
         command.args(["--cluster-id", cluster_id, "--node-id", &self.name]);
         command.arg("--bind-ip").arg(self.control.ip().to_string());

@@ -60,18 +60,14 @@ impl Cluster {
         self.wait_healthy(RESYNC_DEADLINE).map(|_| has_failed)
     }
 
-    /// Returns the options with which the next node founds or joins the cluster.
+    /// Returns the options with which the next node joins a secure cluster.
     pub(super) fn entry_options(&self) -> Result<Vec<OsString>> {
         if self.admin.is_some() {
             let token = self.directory().join("token");
             self.cli(&["token", "create", "--out", &token.display().to_string()])?.succeeded()?;
             return Ok(vec!["--token-file".into(), token.into()]);
         }
-        Ok(match self.options.security {
-            Security::Open => Vec::new(),
-            Security::Secure => vec!["--secure".into()],
-            Security::TrustedNetwork => vec!["--secure".into(), "--trusted-network".into()],
-        })
+        Ok(Vec::new())
     }
 
     /// `xsan-cli` of root on the host of a node: it has neither an address nor credentials.
@@ -87,6 +83,9 @@ impl Cluster {
         let mut create = self.root_command(&["user", "create", ADMIN, "--role", "operator", "--out"]);
         Answer::of(create.arg(&file))?.succeeded()?;
         self.admin = Some(Credentials::read(&file)?);
+        if self.options.security == Security::Open {
+            self.options.security = Security::Secure;
+        }
         Ok(())
     }
 

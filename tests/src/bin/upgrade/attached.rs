@@ -61,7 +61,7 @@ pub fn run(old: PathBuf, started: Instant) -> Result<()> {
     attached.restart(DOWNGRADED, Release::New)?;
     attached.restart(DOWNGRADED, Release::Old)?;
     (DOWNGRADED..NODES).try_for_each(|index| attached.restart(index, Release::New))?;
-    attached.upgrade.cluster.run("cluster upgrade finish")?;
+    attached.upgrade.cluster.run("cluster upgrade finish --stay-open")?;
     attached.upgrade.say("the upgrade is finished");
     // These paths of the host are the first that the cluster records.
     (0..NODES).try_for_each(|index| attached.restart(index, Release::New))?;
@@ -116,7 +116,10 @@ impl Attached {
         let Self { mounts, host, upgrade, .. } = self;
         upgrade.cluster.wait_healthy(RESYNC_DEADLINE)?;
         let findings = upgrade.health_codes()?;
-        ensure!(findings == ["CLUSTER_OPEN"], "health reports findings after the upgrade: {findings:?}");
+        ensure!(
+            findings == ["CLUSTER_OPEN", "DEFAULTS_OUTDATED"],
+            "health reports findings after the upgrade: {findings:?}"
+        );
         upgrade.cluster.debug(&["fs-check", FILE_SYSTEM])?.succeeded()?;
         drop((mounts, host));
         upgrade.verify()

@@ -136,13 +136,16 @@ impl Upgrade {
             self.health_codes()?.iter().any(|code| code == "UPGRADE_UNFINISHED"),
             "health does not report the unfinished upgrade"
         );
-        self.cluster.cli(&["cluster", "upgrade", "finish"])?.succeeded()?;
+        self.cluster.cli(&["cluster", "upgrade", "finish", "--stay-open"])?.succeeded()?;
         let status = self.cluster.cli_json(&["cluster", "upgrade", "status"])?;
         let (level, next) = (&status["feature_level"], &status["feature_level_next"]);
         ensure!(level == next && *level != 1, "the upgrade is not finished: {status}");
         self.use_new_features()?;
         let findings = self.health_codes()?;
-        ensure!(findings == ["CLUSTER_OPEN"], "health reports findings after the upgrade: {findings:?}");
+        ensure!(
+            findings == ["CLUSTER_OPEN", "DEFAULTS_OUTDATED"],
+            "health reports findings after the upgrade: {findings:?}"
+        );
         self.say(format!("the upgrade is finished: feature level {level}"));
         self.earlier_release_is_refused(2)?;
         self.restart(0, Release::New)?;
@@ -154,7 +157,7 @@ impl Upgrade {
     /// Upgrades all nodes, and kills one while the volume moves to more groups.
     fn grow(mut self) -> Result<()> {
         (0..NODES).try_for_each(|index| self.restart(index, Release::New))?;
-        self.cluster.run("cluster upgrade finish")?;
+        self.cluster.run("cluster upgrade finish --stay-open")?;
         if self.cluster.control().map()?.groups.len() == 1024 {
             self.wait_operations()?;
             self.say("the earlier release has given the pool 1024 groups already");

@@ -106,6 +106,7 @@ fn linux_goes_on_through_a_failover_and_has_reservations_maps_and_claims() {
 
 /// The guest takes the reservation of another host, which then takes it back.
 fn preempt(cluster: &Cluster, guest: &mut Host) {
+    cluster.run("volume set vm --access shared").unwrap();
     let other = Identity::add(cluster, "other").unwrap();
     let id = other.export(cluster, "vm").unwrap();
     let mut other = Controller::active(gateway(cluster, 0), &other).unwrap();

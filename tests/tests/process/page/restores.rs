@@ -145,7 +145,7 @@ fn any_node_restores_the_points_of_a_schedule_and_undeletes_objects() -> Result<
     }
 
     cluster.create_user("eve", &["--role", "viewer"])?;
-    cluster.create_user("web", &["--role", "tenant", "--prefix", "old-"])?;
+    cluster.create_user("web", &["--role", "tenant", "--prefix", "old-", "--hand-over"])?;
     let events = Page::of(&cluster, 0, "web").get("events").to_string();
     ensure!(events.contains("old-home") && !events.contains("restored from"), "{events}");
     for other in ["eve", "web"].map(|user| Page::of(&cluster, 0, user)) {

@@ -95,7 +95,7 @@ fn opens_whole(release: &str) -> Result<()> {
             for line in fs::read_to_string(format!("{files}.tsv"))?.lines() {
                 ensure!(holds(directory, line)?, "upgraded: {is_upgraded}; this does not hold: {line}");
             }
-            cli(directory, &["cluster", "upgrade", "finish"])?;
+            cli(directory, &["cluster", "upgrade", "finish", "--stay-open"])?;
             nodes.iter_mut().try_for_each(|node| node.terminate(SETTLE_DEADLINE))?;
         }
         Ok(())

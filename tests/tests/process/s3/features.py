@@ -116,7 +116,7 @@ class Features(OwnBuckets):
         NODES[1].put_object(**at, ServerSideEncryption="AES256")
         s3.put_bucket_encryption(Bucket="secret", ServerSideEncryptionConfiguration={"Rules": [rule]})
         self.assertEqual([s3.put_object(**at)["ServerSideEncryption"], s3.head_object(**at)["ServerSideEncryption"]], ["AES256"] * 2)
-        cli("bucket", "set", "secret", "--policy", "default")
+        cli("bucket", "set", "secret", "--policy", "default", "--lower-protection")
         self.until(lambda: send("PUT", "/secret/a").status == 501, "a plain bucket takes puts that must be encrypted")
 
     def test_keys_of_the_client(self):

@@ -29,7 +29,7 @@ fn fill(cluster: &Cluster) {
     cluster.connect(0, NAME).unwrap().write(0, DATA.repeat(1024).as_bytes()).unwrap();
     let file = cluster.directory().join("item").display().to_string();
     fs::write(&file, DATA).unwrap();
-    cluster.create_user(NAME, &["--role", "tenant", "--prefix", NAME]).unwrap();
+    cluster.create_user(NAME, &["--role", "tenant", "--prefix", NAME, "--hand-over"]).unwrap();
     for line in [
         "snapshot create secret@secret",
         &format!("nvme host add secret --nqn {NQN} --no-secret --network 0.0.0.0/0"),

@@ -168,7 +168,9 @@ impl Caller {
 
     /// Sends options and requests to the NBD server, and returns its answers.
     fn ask_nbd(&self, cluster: &Cluster, requests: &[Vec<u8>]) -> Vec<u8> {
-        let mut stream = connect(cluster.node(0).nbd);
+        // Root on the node's own host needs no credentials.
+        let nbd = cluster.node(0).nbd;
+        let mut stream = as_nobody(cluster.directory(), |_| connect(nbd));
         stream.read_exact(&mut [0; 18]).unwrap();
         stream.write_all(&1_u32.to_be_bytes()).unwrap();
         if self.dialer.uses_tls() {

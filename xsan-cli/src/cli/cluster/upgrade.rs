@@ -19,7 +19,11 @@ pub enum UpgradeCommand {
     Status,
     /// Start to use the features of the new release. After that, no node can go back to the previous release
     #[command(after_help = "Example:\n  xsan-cli cluster upgrade finish")]
-    Finish,
+    Finish {
+        /// Keep a cluster open that is not secure. Anyone who reaches a node can then read and delete everything
+        #[arg(long)]
+        stay_open: bool,
+    },
 }
 
 pub async fn run(client: &ControlClient, command: UpgradeCommand, as_json: bool) -> Result<String, Failure> {
@@ -28,8 +32,8 @@ pub async fn run(client: &ControlClient, command: UpgradeCommand, as_json: bool)
             let status = client.cluster_status().await?;
             Ok(if as_json { json(UpgradeView::of(&status)) } else { show(&status) })
         }
-        UpgradeCommand::Finish => {
-            let level = client.finish_upgrade().await?;
+        UpgradeCommand::Finish { stay_open } => {
+            let level = client.finish_upgrade_with(stay_open).await?;
             let done = json!({ "feature_level": level });
             Ok(if as_json {
                 format!("{done:#}")

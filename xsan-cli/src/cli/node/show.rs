@@ -334,10 +334,16 @@ pub fn space_risk(plan: &NodePlan) -> Option<String> {
     (!risks.is_empty()).then(|| risks.join("; "))
 }
 
-/// A further line about the clients of a node that will stop. Empty if it has none.
+/// Further lines about the volumes and clients of a node that will stop. Empty if it has none.
 pub fn open_volumes(plan: &NodePlan) -> String {
+    let alone = match join(&plan.volumes_on_one_disk) {
+        _ if plan.volumes_on_one_disk.is_empty() => String::new(),
+        names => {
+            format!("\nwhile it is down, writes to {names} are on one disk, and are lost with that disk")
+        }
+    };
     if plan.volumes_open.is_empty() {
-        return String::new();
+        return alone;
     }
     let guests = match join(&plan.guests) {
         _ if plan.guests.is_empty() => String::new(),
@@ -347,7 +353,7 @@ pub fn open_volumes(plan: &NodePlan) -> String {
         ),
     };
     format!(
-        "\nclients of {} use this node, and lose their connection while it is down{guests}",
+        "{alone}\nclients of {} use this node, and lose their connection while it is down{guests}",
         join(&plan.volumes_open)
     )
 }

@@ -13,7 +13,7 @@ use xsan_transfer::TransferError;
 use xsan_transfer::image::{self, Exported, ImageError, Imported};
 
 use super::describe_changed;
-use crate::cli::label;
+use crate::cli::policy_name;
 use crate::cli::properties::PropertyOptions;
 use crate::cli::transfer::{self, monitor};
 use crate::failure::Failure;
@@ -44,7 +44,7 @@ pub struct ImportOptions {
     pub erase_first: bool,
     #[command(flatten)]
     pub properties: PropertyOptions,
-    /// Do not ask on a terminal if the policy does not exist
+    /// Has no effect: the command asks nothing
     #[arg(long, short)]
     pub yes: bool,
 }
@@ -93,7 +93,7 @@ impl From<ImageFormat> for image::ImageFormat {
 }
 
 pub async fn import(client: &ControlClient, given: ImportOptions, as_json: bool) -> Result<String, Failure> {
-    label::check(client, &given.name, given.properties.policy.as_deref(), given.yes).await?;
+    policy_name::check(client, &given.name, given.properties.policy.as_deref()).await?;
     if given.source == "-" && io::stdin().is_terminal() {
         return Err(Failure::Terminal { stream: "input" });
     }

@@ -27,6 +27,9 @@ pub struct MapOptions {
     /// Let this host only read. A snapshot is always read-only
     #[arg(long)]
     read_only: bool,
+    /// Let this host write, although its export is read-only
+    #[arg(long, conflicts_with = "read_only")]
+    writable: bool,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -63,8 +66,11 @@ fn order_shutdown() {
 pub async fn map(client: &ControlClient, options: MapOptions, as_json: bool) -> Result<String, Failure> {
     let Mapping { name, host } = options.mapping;
     let initiator = Initiator::of_this_host(host.as_deref());
-    let mapped =
-        initiator.map(client, &name, options.read_only).await.map_err(|error| failure(&name, error))?;
+    let hosts = client.list_nvme_hosts().await?;
+    let is_own = |export: &ExportView| export.host == initiator.name() && export.volume == name;
+    let was_read_only = hosts.iter().flat_map(ExportView::all).filter(is_own).any(|export| export.read_only);
+    let read_only = options.read_only || was_read_only && !options.writable;
+    let mapped = initiator.map(client, &name, read_only).await.map_err(|error| failure(&name, error))?;
     for path in &mapped.missing_paths {
         note(format_args!("note: the path to {path}; repeat the command to add it"));
     }

@@ -135,3 +135,32 @@ fn a_host_keeps_its_locks_through_a_time_without_a_quorum() {
     assert!(rig.decide(9100));
     assert_eq!(rig.state.map().volumes[&VM].attached_nodes.len(), 1);
 }
+
+/// After 10 s of planned maintenance, another host got the lock of a writer that still ran.
+#[test]
+fn a_node_that_is_away_by_plan_keeps_its_locks_until_a_takeover() {
+    use xsan_formats::proto::{HostPhase, SetHostPhase};
+
+    use crate::state::command::{SetMaintenance, TakeOver};
+
+    let stop = Command::SetHostPhase(SetHostPhase { nodes: vec![1], phase: HostPhase::Stopped.into() });
+    for plan in [Command::SetMaintenance(SetMaintenance { node: 1, on: true, force: true }), stop] {
+        let mut rig = Rig::new();
+        rig.state.apply(&plan);
+        rig.beat(100, 1, true);
+        let pass = |rig: &mut Rig, from: u64| {
+            for ms in (from..from + 20_000).step_by(500) {
+                [2, 3].into_iter().for_each(|node| rig.beat(ms, node, true));
+                rig.decide(ms);
+            }
+        };
+        pass(&mut rig, 200);
+        rig.lock(2);
+        pass(&mut rig, 20_200);
+        assert_eq!(rig.locking(), [1]);
+        rig.state.apply(&Command::TakeOver(TakeOver { volume: VM.0, owner: String::new() }));
+        pass(&mut rig, 40_200);
+        rig.lock(2);
+        assert_eq!(rig.locking(), [2]);
+    }
+}

@@ -45,8 +45,9 @@ impl Clients {
 
     /// The clients that protect a volume although they are not connected.
     pub fn absent<'a>(&'a self, volume: &'a Volume) -> impl Iterator<Item = &'a VolumeClient> {
-        let is_absent =
-            |client: &&VolumeClient| client.standing() == Standing::Expected && !is_connected(volume, client);
+        let is_absent = |client: &&VolumeClient| {
+            client.writer == 0 && client.standing() == Standing::Expected && !is_connected(volume, client)
+        };
         self.of(volume.id).iter().filter(is_absent)
     }
 
@@ -55,15 +56,18 @@ impl Clients {
         let recorded = self.by_volume.iter().flat_map(|(id, clients)| {
             let volume = map.volumes.get(&id);
             let lingers = move |client: &&VolumeClient| {
-                clients.len() > 1 || volume.is_none_or(|volume| !is_connected(volume, client))
+                client.writer == 0 && clients.iter().filter(|one| one.writer == 0).count() > 1
+                    || volume.is_none_or(|volume| !is_connected(volume, client))
             };
             clients.iter().filter(lingers).map(move |client| (id.0, client))
         });
         let outdated = self.outdated.iter().filter_map(|one| Some((0, one.client.as_ref()?)));
-        recorded
-            .chain(outdated)
-            .filter(move |(_, client)| client.node == node.0 && client.run != 0)
-            .map(|(volume, client)| ClientOfVolume { volume, client: Some(client.clone()) })
+        recorded.chain(outdated).filter(move |(_, client)| client.node == node.0 && client.run != 0).map(
+            |(volume, client)| ClientOfVolume {
+                volume,
+                client: Some(VolumeClient { writer: 0, ..client.clone() }),
+            },
+        )
     }
 
     pub(in crate::state) fn outdated(&self) -> &[OutdatedClient] {
@@ -84,17 +88,32 @@ impl Clients {
     }
 
     /// Records a connected client, in place of its earlier records.
-    pub(super) fn add(&mut self, volume: &Volume, new: &VolumeClient, touched: &mut Touched) {
+    pub(in crate::state) fn add(&mut self, volume: &Volume, new: &VolumeClient, touched: &mut Touched) {
         let mut clients = self.of(volume.id).to_vec();
         // A known process has returned only if this is surely the same one.
         let has_returned =
             |old: &VolumeClient| if old.run == 0 { old.owner == new.owner } else { old.run == new.run };
-        clients.retain(|old| is_connected(volume, old) || !has_returned(old));
+        // A writer that has returned keeps its right, although it may only read for a while.
+        let is_replaced = |old: &VolumeClient| has_returned(old) && (old.writer == 0) == (new.writer == 0);
+        clients.retain(|old| is_connected(volume, old) || !is_replaced(old));
         if !clients.contains(new) {
             clients.push(new.clone());
         }
         clients.drain(..clients.len().saturating_sub(CLIENTS_MAX));
         touched.volumes.extend(self.by_volume.set(volume.id, clients));
+    }
+
+    /// Ends the records of writers, because another host writes now.
+    pub(in crate::state) fn outdate_writers(
+        &mut self,
+        volume: &Volume,
+        mut former: Vec<VolumeClient>,
+        touched: &mut Touched,
+    ) {
+        self.forget(volume.id, |client| former.contains(client), touched);
+        // As for an exclusive volume, the host of a fenced writer may take the volume back after a failover.
+        former.retain(|client| client.standing() != Standing::Fenced || client.run != 0);
+        self.outdate(volume, former, touched);
     }
 
     pub(super) fn forget(
@@ -117,19 +136,27 @@ impl Clients {
     /// Called when an attachment ends, unless its data process has ended it. `is_forced`: the cluster has ended it.
     pub(in crate::state) fn on_attachment_ended(
         &mut self,
-        volume: VolumeId,
+        Volume { id: volume, tokens: live, .. }: &Volume,
         (node, token): (NodeId, FencingToken),
         is_forced: bool,
         touched: &mut Touched,
     ) {
         let is_its = |client: &VolumeClient| (client.node, client.token) == (node.0, token.0);
-        let mut clients = self.of(volume).to_vec();
-        clients.retain(|client| is_forced || !is_its(client));
+        let mut clients = self.of(*volume).to_vec();
+        // A writer that had not written again since its return ends with the last client of its host.
+        let closing = Vec::from_iter(clients.iter().filter(|client| is_its(client)).cloned());
+        let has_closed = |client: &VolumeClient| {
+            is_its(client)
+                || client.writer != 0
+                    && !live.contains(&FencingToken(client.token))
+                    && closing.iter().any(|one| may_be_same(client, one))
+        };
+        clients.retain(|client| is_forced || !has_closed(client));
         clients
             .iter_mut()
             .filter(|client| is_its(client))
             .for_each(|client| client.set_standing(Standing::Fenced));
-        touched.volumes.extend(self.by_volume.set(volume, clients));
+        touched.volumes.extend(self.by_volume.set(*volume, clients));
     }
 
     /// Called before a takeover. `ends_attachments`: it also fences the connected clients.

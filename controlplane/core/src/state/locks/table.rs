@@ -32,19 +32,26 @@ pub struct LockClaim {
     pub nodes: Vec<NodeId>,
     /// Every data process that may serve must know this map first.
     pub since: MapVersion,
+    /// It also ends the locks of nodes that are away by plan.
+    pub is_takeover: bool,
 }
 
 impl From<&LockClaim> for proto::LockClaim {
     fn from(claim: &LockClaim) -> Self {
         let nodes = claim.nodes.iter().map(|node| node.0).collect();
-        Self { volume: claim.volume.0, nodes, since: claim.since.0 }
+        Self { volume: claim.volume.0, nodes, since: claim.since.0, is_takeover: claim.is_takeover }
     }
 }
 
 impl From<proto::LockClaim> for LockClaim {
     fn from(claim: proto::LockClaim) -> Self {
         let nodes = claim.nodes.into_iter().map(NodeId).collect();
-        Self { volume: VolumeId(claim.volume), nodes, since: MapVersion(claim.since) }
+        Self {
+            volume: VolumeId(claim.volume),
+            nodes,
+            since: MapVersion(claim.since),
+            is_takeover: claim.is_takeover,
+        }
     }
 }
 
@@ -76,6 +83,10 @@ impl Locks {
     /// Locks and holds that wait for the decision whether the hosts of conflicting ones are dead, oldest first.
     pub fn claims(&self) -> &[LockClaim] {
         &self.claims
+    }
+
+    pub(super) fn has_any_at(&self, node: NodeId) -> bool {
+        self.by_file.iter().any(|(_, locks)| locks.iter().any(|lock| lock.holder.node == node))
     }
 
     /// The number of locks of all files.
@@ -147,7 +158,22 @@ impl Locks {
         touched: &mut Touched,
     ) {
         if self.index_of(volume, &nodes).is_none() && self.claims.len() < CLAIMS_MAX {
-            self.claims.push(LockClaim { volume, nodes, since });
+            self.claims.push(LockClaim { volume, nodes, since, is_takeover: false });
+            touched.volumes.insert(volume);
+        }
+    }
+
+    /// Like `claim`, also for a node that is away by plan.
+    pub(super) fn take_over(
+        &mut self,
+        volume: VolumeId,
+        node: NodeId,
+        since: MapVersion,
+        touched: &mut Touched,
+    ) {
+        self.claim(volume, vec![node], since, touched);
+        if let Some(index) = self.index_of(volume, &[node]) {
+            self.claims[index].is_takeover = true;
             touched.volumes.insert(volume);
         }
     }

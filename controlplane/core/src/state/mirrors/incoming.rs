@@ -206,7 +206,7 @@ impl ClusterState {
             policy: self.policy_for(&edit.mirror, item)?,
             durability: if item.is_every_write { Durability::EveryWrite } else { Durability::default() },
             durability_is_given: false,
-            access: Access::from_message(item.access).unwrap_or_default(),
+            access: self.known_access(item.access).unwrap_or_default(),
             created_unix_ms: edit.command.unix_ms,
             request: 0,
             group_count: GROUPS_PER_POOL,
@@ -320,8 +320,10 @@ impl ClusterState {
             if !(self.keeps_whole() && is_placeholder(&item.name, item.member)) {
                 self.maybe_rename(id, &item.name, mirror.number, is_final, touched);
             }
-            let access = Access::from_message(item.access).unwrap_or_default();
-            if self.keeps_whole() && self.map.volumes[&id].access != access {
+            let access = self.known_access(item.access).unwrap_or_default();
+            // A site below feature level `SAFE_DEFAULTS` sends `Any` in place of `OneWriter`.
+            let is_weaker = (self.map.volumes[&id].access, access) == (Access::OneWriter, Access::Any);
+            if self.keeps_whole() && self.map.volumes[&id].access != access && !is_weaker {
                 self.fence_all(id, touched);
                 self.map.volumes[&id].access = access;
             }

@@ -69,6 +69,8 @@ struct Record {
     rejoined_at: Option<LogPosition>,
     /// The last incarnation that flushed all stores when it stopped. 0: none.
     flushed: u64,
+    /// `storage.default_replica_count` of its configuration. 0: none.
+    written_replica_count: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -95,6 +97,11 @@ impl Nodes {
     /// The operator's choice about the vote of a node.
     pub fn voting(&self, node: NodeId) -> Voting {
         self.read(node, |record| record.voting)
+    }
+
+    /// `storage.default_replica_count` of its configuration. 0: none.
+    pub fn written_replica_count(&self, node: NodeId) -> u32 {
+        self.read(node, |record| record.written_replica_count)
     }
 
     pub fn is_in_maintenance(&self, node: NodeId) -> bool {
@@ -187,6 +194,15 @@ impl Nodes {
         self.change(node, touched).departure = departure;
     }
 
+    pub(in crate::state) fn set_written_replica_count(
+        &mut self,
+        node: NodeId,
+        count: u32,
+        touched: &mut Touched,
+    ) {
+        self.change(node, touched).written_replica_count = count;
+    }
+
     pub(in crate::state) fn set_flushed(
         &mut self,
         node: NodeId,
@@ -273,6 +289,7 @@ impl Nodes {
             rejoined_at: record.rejoined_at,
             flushed: record.flushed,
             guest_host: None,
+            written_replica_count: record.written_replica_count,
         }
     }
 
@@ -293,6 +310,7 @@ impl Nodes {
             fenced_at: record.fenced_at,
             rejoined_at: record.rejoined_at,
             flushed: record.flushed,
+            written_replica_count: record.written_replica_count,
         };
         self.records.insert(node.id, own);
         Ok(node)

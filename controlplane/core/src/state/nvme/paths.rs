@@ -47,7 +47,7 @@ impl ClusterState {
     }
 
     /// Lets the leader confirm the map of this command. Returns its version.
-    pub(super) fn await_map(&mut self) -> u64 {
+    pub(in crate::state) fn await_map(&mut self) -> u64 {
         self.nvme.await_map(self.next_version());
         self.nvme.awaited().0
     }

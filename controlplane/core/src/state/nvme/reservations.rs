@@ -5,6 +5,7 @@
 //!
 //! Source: NVM Express Base Specification 2.0, "Reservations".
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::nvme::{UUID_BYTES, reservation_name};
 use xsan_formats::proto::nvme_export::Outcome;
@@ -21,6 +22,12 @@ impl ClusterState {
         touched: &mut Touched,
     ) {
         let id = VolumeId(request.volume);
+        if request.action() == Action::EndMigration && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            self.end_migration(id, host, touched);
+            let export = self.change_export(id, host, touched);
+            (export.last_request, export.outcome) = (request.number, Outcome::Done.into());
+            return;
+        }
         let namespace = self.change_namespace(id, touched);
         let before = namespace.clone();
         let outcome = apply(namespace, host, request).err().unwrap_or(Outcome::Done);
@@ -62,6 +69,7 @@ fn apply(namespace: &mut NvmeNamespace, host: u32, request: &NvmeReservationRequ
         Action::Replace => request.ignores_key || key == Some(request.key),
         Action::Unregister => key.is_some_and(|key| request.ignores_key || key == request.key),
         Action::Acquire | Action::Preempt | Action::Release | Action::Clear => key == Some(request.key),
+        Action::EndMigration => return Err(Outcome::Invalid),
     };
     if !is_allowed {
         return Err(Outcome::Conflict);
@@ -85,6 +93,7 @@ fn apply(namespace: &mut NvmeNamespace, host: u32, request: &NvmeReservationRequ
         Action::Release if namespace.reservation != request.kind => return Err(Outcome::Invalid),
         Action::Release => (namespace.reservation, namespace.holder) = (0, 0),
         Action::Clear => unregister(namespace, |_| true),
+        Action::EndMigration => {}
     }
     if !matches!(action, Action::Acquire | Action::Release) {
         namespace.generation = namespace.generation.wrapping_add(1);

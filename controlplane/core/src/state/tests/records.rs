@@ -151,6 +151,8 @@ fn commands_and_replies_survive_their_encoding() {
             links: vec![proto::DistrustedLinks { from: 1, control: vec![2], data: vec![2, 3], meta: vec![] }],
             isolated: vec![1],
         }),
+        Command::SetWrittenCount(proto::command::SetWrittenCount { node: 1, replica_count: 3 }),
+        Command::GrowVolume(proto::command::GrowVolume { volume: 1 }),
         Command::SetClientAddresses(proto::command::SetClientAddresses {
             node: 1,
             addresses: vec!["10.1.0.1".into()],

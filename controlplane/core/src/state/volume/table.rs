@@ -24,6 +24,8 @@ pub(in crate::state) struct VolumePrivate {
     pub own_durability: bool,
     /// The replica count was chosen for this volume.
     pub own_replica_count: bool,
+    /// It has two replicas only because no third failure domain had stores.
+    pub awaits_third_replica: bool,
     /// Limits that were chosen for this volume.
     pub own_limits: LimitsChange,
     /// A takeover has named the owner, who has not opened the volume yet.
@@ -174,6 +176,7 @@ impl Properties {
             follows_policy: own.follows_policy,
             own_durability: own.own_durability,
             own_replica_count: own.own_replica_count,
+            awaits_third_replica: own.awaits_third_replica,
             is_reserved: own.is_reserved,
             content_id: own.content_id,
             own_limits: (own.own_limits != LimitsChange::default()).then_some(own.own_limits),
@@ -196,6 +199,7 @@ impl Properties {
             follows_policy: record.follows_policy,
             own_durability: record.own_durability,
             own_replica_count: record.own_replica_count,
+            awaits_third_replica: record.awaits_third_replica,
             own_limits: record.own_limits.unwrap_or_default(),
             is_reserved: record.is_reserved,
             content_id: record.content_id,

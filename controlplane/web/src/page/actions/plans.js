@@ -19,6 +19,7 @@ export function nodePlan(plan, isOfDisk = false) {
     plan.replicas_without_room &&
       `${count(plan.replicas_without_room, 'replica')} (${bytes(plan.bytes_without_room)}) find no room`,
     plan.misplaced && `${plan.misplaced} replicas or keepers move to other media than their policy names`,
+    plan.volumes_on_one_disk.length && `the writes to ${list(plan.volumes_on_one_disk)} are on one disk meanwhile`,
     plan.volumes_open.length && `the clients of ${list(plan.volumes_open)} lose their connection when the node stops`,
   ];
   // The cluster has planned nothing then, and "Risk: none" would contradict the refusal.

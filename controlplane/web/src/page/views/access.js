@@ -29,6 +29,7 @@ const createUser = () =>
       newName(),
       { name: 'role', label: 'Role', flag: '--role', options: ['tenant', 'viewer', 'operator'] },
       { name: 'prefix', label: 'Prefix', hint: 'of a tenant, such as web-', flag: '--prefix' },
+      checkbox('hand_over', 'Give it the existing names with this prefix', '--hand-over'),
       { name: 'uid', label: 'Owner of its files, as a user id', flag: '--uid', parse: wholeNumber, isRare: true },
     ],
     command: ({ name }) => ['user', 'create', name, '--out', `${name}.xsan`],

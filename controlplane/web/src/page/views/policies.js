@@ -109,7 +109,11 @@ export const changePolicy = (noun, { name, policy }) =>
       title: `Change the policy of ${name}`,
       text:
         noun === 'volume' ? "The policy's values replace the volume's own replicas, durability and limits." : undefined,
-      fields: [await policyChoice(policy), ...(related ? [checkbox('related', related, '--related')] : [])],
+      fields: [
+        await policyChoice(policy),
+        ...(related ? [checkbox('related', related, '--related')] : []),
+        checkbox('lower_protection', 'Also if it loses replicas or its encryption', '--lower-protection'),
+      ],
       given: { name, ...(noun === 'fs' && { is_file_system: true }) },
       command: () => [noun, 'set', name],
       /** @param {PolicyPlan & { limits?: Limits | null }} answer */

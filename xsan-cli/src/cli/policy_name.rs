@@ -1,19 +1,12 @@
-//! The name of a policy that does not exist. A new volume takes it as a label, as in the first release.
+//! Refuses the name of a policy that does not exist, and suggests the nearest one.
 
 use xsan_client::ControlClient;
-use xsan_common::logging::output::note;
 use xsan_protocol::error::Code;
 
-use super::{has_user, require};
 use crate::failure::Failure;
 
-/// Asks on a terminal, and warns otherwise, before a volume is created with an unknown policy.
-pub async fn check(
-    client: &ControlClient,
-    volume: &str,
-    policy: Option<&str>,
-    yes: bool,
-) -> Result<(), Failure> {
+/// The cluster refuses that name too, once its upgrade is finished.
+pub async fn check(client: &ControlClient, volume: &str, policy: Option<&str>) -> Result<(), Failure> {
     let Some(policy) = policy.filter(|policy| !policy.is_empty()) else { return Ok(()) };
     let policies = match client.list_policies().await {
         Ok(policies) => policies,
@@ -27,11 +20,12 @@ pub async fn check(
         return Ok(());
     }
     let hint = nearest(policy, &names).map(|near| format!(" (did you mean {near}?)")).unwrap_or_default();
-    note(format_args!(
-        "warning: policy {policy} does not exist{hint}; volume {volume} gets the values of policy default, \
-         and the name only as a label"
-    ));
-    if has_user(yes) { require("Create the volume anyway?") } else { Ok(()) }
+    Err(Failure::Host {
+        code: Code::NotFound,
+        object: format!("volume {volume}"),
+        message: format!("policy {policy} does not exist{hint}"),
+        remedy: "xsan-cli policy list shows the policies".to_owned(),
+    })
 }
 
 /// The name that is the fewest typing errors away, if those are few.
