@@ -6,7 +6,7 @@ xsan_formats::without_secret! {
     AddNvmeHostRequest { name, nqn, has_no_secret, networks, replaces }
     AddPeerRequest { name, own_name, policy, replaces }
     CapturedGuest { name, uuid, images }
-    CreateKeyRequest { name, buckets, read_only, access_policy }
+    CreateKeyRequest { name, buckets, read_only, access_policy, with_tenants }
     CreatePeerTokenReply { expires_unix_ms }
     CreateTokenReply { expires_unix_ms }
     FetchAuthorityReply {}

@@ -110,6 +110,7 @@ pub fn cluster_status() -> ClusterStatusReply {
             guest_restart_delay_ms: 0,
             group_count_delay_ms: Some(3_600_000),
             blocks_public_access: false,
+            unblocks_new_buckets: false,
         }),
         findings: vec![
             finding(Check::NodeDown, "node node-003", "no beat for 42 s"),

@@ -147,6 +147,8 @@ pub struct SettingsView {
     pub guest_restart_delay_ms: u64,
     /// No bucket is public, whatever its policy and ACLs say.
     pub blocks_public_access: bool,
+    /// New buckets begin without a block of public access.
+    pub unblocks_new_buckets: bool,
 }
 
 impl SettingsView {
@@ -166,6 +168,7 @@ impl SettingsView {
             group_count_delay_ms: settings.group_count_delay_ms,
             guest_restart_delay_ms: settings.guest_restart_delay_ms,
             blocks_public_access: settings.blocks_public_access,
+            unblocks_new_buckets: settings.unblocks_new_buckets,
         }
     }
 }

@@ -111,6 +111,9 @@ pub async fn change_settings(
     if request.blocks_public_access.is_some() {
         check_level(&state, FeatureLevel::BUCKET_RULES, "public-access can be set")?;
     }
+    if request.unblocks_new_buckets {
+        check_level(&state, FeatureLevel::SAFE_DEFAULTS, "new buckets block public access")?;
+    }
     let interval = request.down_out_interval_ms;
     let change = SettingsChange {
         down_out_interval: (interval != 0).then(|| Duration::from_millis(interval)),
@@ -128,7 +131,9 @@ pub async fn change_settings(
     };
     context.propose(Command::ChangeSettings(change.into())).await?;
     if let Some(is_blocked) = request.blocks_public_access {
-        context.propose(Command::BlockPublicAccess(proto::command::BlockPublicAccess { is_blocked })).await?;
+        let unblocks_new_buckets = request.unblocks_new_buckets;
+        let block = proto::command::BlockPublicAccess { is_blocked, unblocks_new_buckets };
+        context.propose(Command::BlockPublicAccess(block)).await?;
     }
     Ok(status::settings(&context.handle.state()))
 }

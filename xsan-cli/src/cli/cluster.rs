@@ -164,8 +164,10 @@ pub enum SlowNodes {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum PublicAccess {
-    /// Each bucket decides
+    /// Each bucket decides. A new one blocks public access
     Allow,
+    /// Each bucket decides. A new one does not block public access, so the ACL of an upload can publish its object
+    AllowNew,
     /// Requests without a signature are refused, and so are new public policies and ACLs. Old ones have no effect
     Block,
 }
@@ -178,9 +180,11 @@ pub async fn run(client: &ControlClient, command: ClusterCommand, as_json: bool)
             Ok(if as_json { json(StatusView::of(&status)) } else { show::cluster_status(&status) })
         }
         ClusterCommand::Set { setting } => {
-            if matches!(setting, Setting::PublicAccess { .. }) {
+            if let Setting::PublicAccess { value } = setting {
                 // A node of an older release would ignore it.
-                client.require_level(FeatureLevel::BUCKET_RULES, "setting public-access").await?;
+                let is_new = value == PublicAccess::AllowNew;
+                let level = if is_new { FeatureLevel::SAFE_DEFAULTS } else { FeatureLevel::BUCKET_RULES };
+                client.require_level(level, "setting public-access").await?;
             }
             if matches!(setting, Setting::GuestRestartDelay { .. }) {
                 client.require_level(FeatureLevel::GUESTS, "setting guest-restart-delay").await?;
@@ -206,7 +210,10 @@ fn change(setting: &Setting) -> ChangeSettingsRequest {
     match setting {
         Setting::DownOutInterval { value } => change.down_out_interval_ms = ms(value),
         Setting::SlowNodes { value } => change.demote_slow_nodes = Some(*value == SlowNodes::Demote),
-        Setting::PublicAccess { value } => change.blocks_public_access = Some(*value == PublicAccess::Block),
+        Setting::PublicAccess { value } => {
+            change.blocks_public_access = Some(*value == PublicAccess::Block);
+            change.unblocks_new_buckets = *value == PublicAccess::AllowNew;
+        }
         Setting::FillLimit { value } => change.fill_limit_percent = *value,
         Setting::RebuildWeight { value } => change.rebuild_weight = Some(*value),
         Setting::ScrubWeight { value } => change.scrub_weight = Some(*value),

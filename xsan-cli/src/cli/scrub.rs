@@ -225,6 +225,7 @@ mod tests {
                 guest_restart_delay_ms: 0,
                 group_count_delay_ms: Some(3_600_000),
                 blocks_public_access: false,
+                unblocks_new_buckets: false,
             }),
             bytes_per_second: 12 << 20,
             groups: vec![GroupScrub { group: 1 << 16, ..running }, group(1, 0), group(2, 1)],

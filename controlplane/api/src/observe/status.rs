@@ -261,6 +261,7 @@ pub fn settings(state: &ClusterState) -> proto::ClusterSettings {
         link_trust_delay_ms: milliseconds(settings.link_trust_delay),
         group_count_delay_ms: Some(milliseconds(settings.group_count_delay)),
         blocks_public_access: state.catalog().blocks_public_access,
+        unblocks_new_buckets: state.catalog().unblocks_new_buckets,
         fill_limit_percent: u32::from(settings.fill_limit_percent),
     }
 }

@@ -153,7 +153,10 @@ fn of_user(own: &mut History) -> Option<Command> {
             Command::SetWebhook(proto::Webhook { name, url: "http://localhost".into(), ..Default::default() })
         }
         5 => Command::RemoveWebhook(proto::DeleteWebhookRequest { name }),
-        6 => Command::BlockPublicAccess(BlockPublicAccess { is_blocked: own.coin() }),
+        6 => {
+            let is_blocked = own.coin();
+            Command::BlockPublicAccess(BlockPublicAccess { is_blocked, unblocks_new_buckets: !is_blocked })
+        }
         7 => Command::MarkLocks(proto::MarkLocksRequest {
             store: own.pick(&own.state.catalog().stores.clone())?.id,
         }),

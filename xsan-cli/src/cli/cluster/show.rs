@@ -193,6 +193,8 @@ pub fn settings(settings: &ClusterSettings) -> String {
     }));
     if settings.blocks_public_access {
         lines.push(("Buckets", "are never public (public-access)".to_owned()));
+    } else if settings.unblocks_new_buckets {
+        lines.push(("Buckets", "begin without a block of public access (public-access)".to_owned()));
     }
     lines.extend(scrub_settings(settings));
     facts(&lines)

@@ -4,6 +4,7 @@
 
 use prost::Message;
 use xsan_formats::checksum::crc64;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::limits::{
     GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX, MIRROR_POINTS_MAX, NAME_BYTES_MAX,
     VOLUME_BYTES_MAX,
@@ -166,7 +167,11 @@ impl ClusterState {
         } else if seen.term > edit.mirror.term {
             self.on_higher_term(edit, seen);
         }
-        let known = if self.keeps_whole() { seen.clone() } else { as_released(seen.clone()) };
+        let mut known = if self.keeps_whole() { seen.clone() } else { as_released(seen.clone()) };
+        if self.feature_level() < FeatureLevel::SAFE_DEFAULTS {
+            let items = known.offer.iter_mut().flat_map(|offer| &mut offer.items);
+            items.flat_map(|item| &mut item.buckets).for_each(|bucket| bucket.begins_blocked = false);
+        }
         (edit.mirror.seen, edit.mirror.link_problem) = (Some(known), String::new());
         let mirror = &mut edit.mirror;
         if seen.term < mirror.term {
