@@ -34,7 +34,8 @@ impl ControlClient {
 
     /// Creates an access key for S3. Only this reply contains its secret.
     ///
-    /// `buckets` are patterns in which `*` matches any text. Without any, the key may use all buckets.
+    /// `buckets` are patterns in which `*` matches any text. Without any, the key may use all buckets but those of tenants.
+    /// A pattern matches these only if it begins with the tenant's prefix.
     pub async fn create_key(&self, name: &str, buckets: &[String]) -> Result<proto::AccessKey, ClientError> {
         self.add_key(proto::CreateKeyRequest {
             name: name.to_owned(),

@@ -103,7 +103,10 @@ pub struct BucketInfoView<'a> {
     pub upload_bytes: Option<u64>,
     /// For the sum of the three sizes. Also `None` if it has none.
     pub quota_bytes: Option<u64>,
+    /// Its access policy or its own ACL is public.
     pub is_public: Option<bool>,
+    /// No policy and no ACL, also of an object, can make anything in it public.
+    pub is_private: Option<bool>,
     pub has_access_policy: Option<bool>,
     pub has_object_lock: Option<bool>,
     /// Of its whole store.
@@ -124,6 +127,7 @@ impl<'a> BucketInfoView<'a> {
             upload_bytes: usage.map(|usage| usage.upload_bytes),
             quota_bytes: usage.map(|usage| usage.quota_bytes).filter(|bytes| *bytes > 0),
             is_public: usage.map(|usage| usage.is_public),
+            is_private: usage.map(|usage| usage.is_private),
             has_access_policy: usage.map(|usage| usage.has_access_policy),
             has_object_lock: usage.map(|usage| usage.has_object_lock),
             footprint: footprint.map(FootprintView::of),
@@ -137,6 +141,8 @@ pub struct KeyView<'a> {
     pub name: &'a str,
     pub access_key: &'a str,
     pub buckets: &'a [String],
+    /// Its patterns also match the buckets of tenants whose prefix they do not begin with.
+    pub with_tenants: bool,
     pub read_only: bool,
     /// The JSON that narrows its rights in these buckets.
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -152,6 +158,7 @@ impl<'a> KeyView<'a> {
             name: &key.name,
             access_key: &key.access_key,
             buckets: &key.buckets,
+            with_tenants: !key.excludes_tenants,
             read_only: key.read_only,
             access_policy: &key.access_policy,
             created_unix_ms,

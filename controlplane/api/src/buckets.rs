@@ -135,13 +135,11 @@ pub async fn create_key(
     request: proto::CreateKeyRequest,
 ) -> Result<AccessKey, ApiError> {
     let all = format!("{}*", caller.rights.prefix);
+    // The rights of the key depend on the feature level, which may have been raised a moment ago.
+    let state = context.current().await?;
     let is_imported = !request.access_key.is_empty() || !request.secret_key.is_empty();
     if is_imported || request.read_only {
-        check_level(
-            &context.handle.state(),
-            FeatureLevel::BUCKET_RULES,
-            "keys can be imported or read-only",
-        )?;
+        check_level(&state, FeatureLevel::BUCKET_RULES, "keys can be imported or read-only")?;
     }
     let (access_key, secret_key) = match is_imported {
         true => check_import(&request).map(|()| (request.access_key, request.secret_key))?,
@@ -156,9 +154,10 @@ pub async fn create_key(
         created_unix_ms: unix_ms(),
         user: caller.user.clone().unwrap_or_default(),
         access_policy: String::new(),
+        excludes_tenants: !request.with_tenants && state.feature_level() >= FeatureLevel::SAFE_DEFAULTS,
     };
     if !request.access_policy.is_empty() {
-        check_level(&context.handle.state(), FeatureLevel::WHOLE_COPIES, "keys can have an access policy")?;
+        check_level(&state, FeatureLevel::WHOLE_COPIES, "keys can have an access policy")?;
         if key.read_only {
             return Err(invalid(
                 "key",
@@ -166,7 +165,8 @@ pub async fn create_key(
                 "it cannot be read-only and have an access policy; give one",
             ));
         }
-        let may_have = |bucket: &str| bucket_name_problem(bucket).is_none() && key.allows(bucket);
+        let may_have =
+            |bucket: &str| bucket_name_problem(bucket).is_none() && key.allows(bucket, state.roster());
         key.access_policy = Policy::admit_for_key(&request.access_policy, may_have)
             .map_err(|error| invalid("key", &key.name, &format!("in its access policy, {error}")))?;
     }

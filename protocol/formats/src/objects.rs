@@ -4,7 +4,8 @@ use std::fmt;
 
 use crate::limits::{BUCKET_NAME_BYTES, KEY_BYTES_MAX};
 use crate::proto::{
-    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, StoreKind, Webhook,
+    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, Role, Roster,
+    StoreKind, Webhook,
 };
 
 /// The owner with which xsan-meta opens a data volume.
@@ -107,8 +108,14 @@ fn matches(pattern: &str, name: &str) -> bool {
 
 impl AccessKey {
     /// Whether the key may use, create and delete the bucket with this name.
-    pub fn allows(&self, bucket: &str) -> bool {
-        self.buckets.iter().any(|pattern| matches(pattern, bucket))
+    pub fn allows(&self, bucket: &str, roster: &Roster) -> bool {
+        let names_tenants = |pattern: &str| {
+            let rights = roster.users.iter().filter_map(|user| user.rights.as_ref());
+            let mut tenants = rights.filter(|one| one.role() == Role::Tenant && one.covers(bucket));
+            tenants.all(|tenant| pattern.starts_with(&tenant.prefix))
+        };
+        let mut matching = self.buckets.iter().filter(|pattern| matches(pattern, bucket));
+        matching.any(|pattern| !self.excludes_tenants || names_tenants(pattern))
     }
 }
 
@@ -270,6 +277,21 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::{Rights, User};
+
+    #[test]
+    fn a_new_key_reaches_a_tenant_only_by_its_prefix() {
+        let rights = Some(Rights { prefix: "web-".into(), ..Rights::of(Role::Tenant) });
+        let roster = Roster { users: vec![User { rights, ..User::default() }], ..Roster::default() };
+        let reached = |pattern: &str, excludes_tenants| {
+            let key = AccessKey { buckets: vec![pattern.into()], excludes_tenants, ..AccessKey::default() };
+            ["web-logs", "weblogs"].map(|bucket| key.allows(bucket, &roster))
+        };
+        for pattern in ["*", "web*", "*logs"] {
+            assert_eq!([reached(pattern, true), reached(pattern, false)], [[false, true], [true, true]]);
+        }
+        assert_eq!([reached("web-*", true), reached("web-logs", true)], [[true, false]; 2]);
+    }
 
     #[test]
     fn a_star_matches_any_text() {

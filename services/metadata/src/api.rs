@@ -208,6 +208,7 @@ impl Api {
             upload_bytes: counts.upload_bytes,
             quota_bytes: record.quota_bytes,
             is_public: !is_blocked && publicity::is_public(bucket, &record),
+            is_private: is_blocked || publicity::is_private(bucket, &record),
             has_access_policy: publicity::has_policy(&record),
             has_object_lock: record.lock.is_some(),
             access_checksum: Some(publicity::checksum(&record)),
@@ -219,7 +220,9 @@ impl Api {
             (self.gateway.bucket(&request.name).await?, format!("bucket {}", request.name));
         if !self.gateway.link().has_level(FeatureLevel::BUCKET_RULES).await? {
             return Err(Refusal::new(Code::UpgradeUnfinished, object));
-        } else if request.is_public == Some(true) && self.gateway.catalog().await?.blocks_public_access {
+        } else if (request.is_public == Some(true) || request.allows_public_access)
+            && self.gateway.catalog().await?.blocks_public_access
+        {
             let reason =
                 "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
             return Err(Refusal::because(Code::InvalidArgument, object, reason));
@@ -233,6 +236,9 @@ impl Api {
         }
         if request.removes_access_policy {
             publicity::remove_policy(&bucket).await?;
+        }
+        if request.allows_public_access {
+            publicity::unblock(&bucket).await?;
         }
         if let Some(is_public) = request.is_public {
             publicity::set(&bucket, is_public).await?;

@@ -39,7 +39,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Clone)]
 pub struct Access {
     pub gateway: Gateway,
-    trust: Trust,
+    pub trust: Trust,
     kept: Arc<Kept>,
     /// The parsed policies of keys, by their text.
     key_policies: Arc<Mutex<HashMap<String, Arc<Policy>>>>,
@@ -48,7 +48,7 @@ pub struct Access {
 /// The relation of a sender to a bucket.
 pub struct Visit {
     sender: Arc<Sender>,
-    bucket: String,
+    pub bucket: String,
     has_bucket: bool,
     is_foreign: bool,
     /// The switch of the cluster.
@@ -86,7 +86,7 @@ pub fn denied(sender: &Sender, action: Option<Action>, bucket: &str) -> S3Error 
         None => {
             s3_error!(AccessDenied, "the request is not signed, and bucket {bucket} is not public{action}")
         }
-        Some(key) if key.read_only && key.allows(bucket) => {
+        Some(key) if key.read_only && key.allows(bucket, &sender.view.roster) => {
             s3_error!(AccessDenied, "key {} may only read bucket {bucket}", key.name)
         }
         Some(key) => s3_error!(AccessDenied, "key {} may not use bucket {bucket}{action}", key.name),
@@ -123,7 +123,9 @@ impl Access {
 
     /// The patterns of a tenant's key are within the tenant's prefix.
     fn is_foreign_key(&self, key: &AccessKey, bucket: &str) -> bool {
-        !key.allows(bucket) && !key.user.is_empty() && self.covers(&key.user, bucket) != Some(true)
+        !key.allows(bucket, &self.trust.view().roster)
+            && !key.user.is_empty()
+            && self.covers(&key.user, bucket) != Some(true)
     }
 
     /// Whether a principal exists, and no policy can let it use a bucket.

@@ -109,8 +109,8 @@ pub async fn admit(gate: &Gate, acl: Acl) -> S3Result {
     gate.require(move |visit, terms| match acl {
         Acl::Private => Ok(()),
         _ if terms.has_no_acls => Err(disabled()),
-        _ if visit.is_public_blocked => Err(error::public_access_blocked("cluster")),
-        _ if terms.refuses_public_acls => Err(error::public_access_blocked("bucket")),
+        _ if visit.is_public_blocked => Err(error::blocked_by_cluster()),
+        _ if terms.refuses_public_acls => Err(error::blocked_by_bucket(&visit.bucket)),
         _ => Ok(()),
     })
     .await

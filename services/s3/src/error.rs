@@ -85,9 +85,18 @@ pub fn bad_digest(name: &str) -> S3Error {
     s3_error!(BadDigest, "the data does not match its {name}")
 }
 
-/// A switch of the cluster or of the bucket refuses a public policy or ACL.
-pub fn public_access_blocked(by: &str) -> S3Error {
-    s3_error!(AccessDenied, "the {by} blocks public access")
+/// The switch of the cluster refuses a public policy or ACL.
+pub fn blocked_by_cluster() -> S3Error {
+    s3_error!(AccessDenied, "the cluster blocks public access")
+}
+
+/// A switch of the bucket does so.
+pub fn blocked_by_bucket(name: &str) -> S3Error {
+    s3_error!(
+        AccessDenied,
+        "bucket {name} blocks public access; to allow it, send DeletePublicAccessBlock, \
+         or run xsan-cli bucket set {name} --allow-public"
+    )
 }
 
 /// Ends a call to the gateway whose real error is the fault of its exchange.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use s3s::dto::PublicAccessBlockConfiguration as Block;
 use serde_json::{Value, json};
+use xsan_meta_core::PUBLIC_ACCESS_BLOCK;
 use xsan_meta_core::proto::{BucketRecord, Configure, Refusal};
 use xsan_meta_gateway::{Assumption, Bucket, Result};
 use xsan_protocol::checksum::crc64;
@@ -19,6 +20,23 @@ const STATEMENT_ID: &str = "XsanPublicRead";
 /// Whether the policy or ACL of a bucket gives rights to callers that it does not name.
 pub fn is_public(bucket: &str, record: &BucketRecord) -> bool {
     Terms::new(bucket, record).rules(bucket).is_ok_and(xsan_s3_rights::Rules::is_public)
+}
+
+/// Whether the switches of a bucket keep all policies and ACLs, also those of objects, from making anything public.
+pub fn is_private(bucket: &str, record: &BucketRecord) -> bool {
+    let terms = Terms::new(bucket, record);
+    terms.rules(bucket).is_ok_and(|rules| rules.blocks.ignores_acls && rules.blocks.ignores_public_policy)
+}
+
+/// The change that sets all four switches against public access.
+pub(crate) fn blocking() -> Configure {
+    let (name, text) = PUBLIC_ACCESS_BLOCK;
+    settings::change_text(name, Some(text.into()))
+}
+
+/// Lets policies and ACLs make a bucket and its objects public.
+pub async fn unblock(bucket: &Bucket) -> Result<()> {
+    bucket.call(settings::change::<Block>(None)).await.map(drop)
 }
 
 /// Whether a bucket has an access policy.
@@ -59,14 +77,7 @@ pub async fn set(bucket: &Bucket, is_public: bool) -> Result<()> {
         .await;
     }
     // This alone ends all public access, also by the ACLs of objects.
-    let all = Some(true);
-    let block = Block {
-        block_public_acls: all,
-        block_public_policy: all,
-        ignore_public_acls: all,
-        restrict_public_buckets: all,
-    };
-    bucket.call(settings::change(Some(&block))).await?;
+    bucket.call(blocking()).await?;
     bucket.call(settings::change_text(settings::ACL, None)).await?;
     change(bucket, |record| with_statements(name, record, false)).await
 }
@@ -128,5 +139,23 @@ async fn change(bucket: &Bucket, change: impl Fn(&BucketRecord) -> Result<Config
             Err(refusal) if refusal.reason() == Code::BucketChanged => {}
             result => return result.map(drop),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise `--private` would count as a change of a bucket that S3 has blocked.
+    #[test]
+    fn the_first_block_is_the_document_that_s3_writes() {
+        let all = Some(true);
+        let block = Block {
+            block_public_acls: all,
+            block_public_policy: all,
+            ignore_public_acls: all,
+            restrict_public_buckets: all,
+        };
+        assert_eq!(blocking(), settings::change(Some(&block)));
     }
 }

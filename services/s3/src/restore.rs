@@ -1,11 +1,12 @@
 //! The settings of a bucket that is restored from a backup.
 //!
 //! Some settings are *rules*: they could publish, delete or lock the restored objects, or report them to a webhook.
-//! So a restore makes them only on request.
+//! So a restore makes them only on request. The bucket blocks public access until then, and otherwise for good.
 
 use s3s::dto;
 use xsan_meta_core::proto::{BucketLock, BucketRecord, Configure, ExpiryRules, NoticeRules, Versioning};
 
+use crate::publicity;
 use crate::settings::{self, Setting};
 
 /// The documents of the rules, with their names in a sentence.
@@ -28,7 +29,7 @@ pub fn preparation(saved: &BucketRecord, with_rules: bool) -> Configure {
     Configure {
         versioning: (saved.versioning() != Versioning::Off).then_some(Versioning::Enabled.into()),
         lock: saved.lock.filter(|_| with_rules).map(|_| BucketLock::default()),
-        ..Configure::default()
+        ..publicity::blocking()
     }
 }
 
@@ -45,9 +46,9 @@ pub fn completion(bucket: &str, mut saved: BucketRecord, with_rules: bool) -> Ve
     } else {
         saved.documents.retain(|name, _| RULES.iter().all(|(document, _)| document != name));
     }
-    // A block of public access must come before the policy that it restricts.
-    let mut documents = Vec::from_iter(saved.documents);
-    documents.sort_by_key(|(name, _)| name != dto::PublicAccessBlockConfiguration::NAME);
-    let documents = documents.into_iter().map(|(name, text)| settings::change_text(&name, Some(text)));
-    std::iter::once(first).chain(documents).collect()
+    let name = dto::PublicAccessBlockConfiguration::NAME;
+    let block = settings::change_text(name, saved.documents.remove(name));
+    let documents = saved.documents.into_iter().map(|(name, text)| settings::change_text(&name, Some(text)));
+    // The block ends last, because the other documents may restrict public access.
+    std::iter::once(first).chain(documents).chain(with_rules.then_some(block)).collect()
 }

@@ -29,7 +29,7 @@ struct Servers<'a> {
 }
 
 fn create_key(cluster: &Cluster, name: &str, buckets: &str) -> [String; 2] {
-    let key = cluster.cli_json(&["key", "create", name, "--buckets", buckets]).unwrap();
+    let key = cluster.cli_json(&["key", "create", name, "--buckets", buckets, "--with-tenants"]).unwrap();
     ["access_key", "secret_key"].map(|field| key[field].as_str().unwrap().to_owned())
 }
 

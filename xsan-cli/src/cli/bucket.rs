@@ -20,7 +20,7 @@ use crate::text::{Number, Text, count, facts, table, time};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum BucketCommand {
-    /// Create a bucket
+    /// Create a bucket. It blocks public access
     #[command(after_help = "Examples:\n  xsan-cli bucket create photos\n  \
         xsan-cli bucket create carts --conflicts vector --policy gold --store shop")]
     Create {
@@ -62,7 +62,7 @@ pub enum BucketCommand {
         xsan-cli bucket set photos --policy gold --dry-run\n  xsan-cli bucket set photos --policy gold\n\n\
         If the policy asks for other replicas or devices, the data moves there while clients use it."
     )]
-    #[command(group = ArgGroup::new("change").required(true).multiple(true).args(["policy", "public_read", "private", "quota", "versioning", "remove_access_policy"]))]
+    #[command(group = ArgGroup::new("change").required(true).multiple(true).args(["policy", "public_read", "allow_public", "private", "quota", "versioning", "remove_access_policy"]))]
     Set {
         /// Name of the bucket
         name: String,
@@ -120,6 +120,9 @@ pub struct Rules {
     /// Let anyone get its objects through S3, without a key. A list still needs one
     #[arg(long, conflicts_with = "private")]
     public_read: bool,
+    /// Let S3 clients make it and its objects public, by policies and ACLs. Stored ones take effect too
+    #[arg(long, conflicts_with = "private")]
+    allow_public: bool,
     /// End all public access, also by the ACLs of objects, and refuse new public policies and ACLs
     #[arg(long)]
     private: bool,
@@ -204,11 +207,16 @@ pub async fn run(client: &ControlClient, command: BucketCommand, as_json: bool) 
         }
         BucketCommand::Set { name, rules, policy: None, .. } => {
             let status = client.get_bucket(&name).await.about("bucket", &name)?;
-            // A node of release 0.4.0 would ignore the versioning.
-            let level = rules.versioning.map_or(FeatureLevel::BUCKET_RULES, |_| FeatureLevel::RESTORES);
+            // A node of an older release would ignore these wishes.
+            let level = match rules {
+                Rules { allow_public: true, .. } => FeatureLevel::SAFE_DEFAULTS,
+                Rules { versioning: Some(_), .. } => FeatureLevel::RESTORES,
+                _ => FeatureLevel::BUCKET_RULES,
+            };
             client.require_level(level, &format!("bucket {name}")).await?;
             let change = ChangeBucketRequest {
                 is_public: (rules.public_read || rules.private).then_some(rules.public_read),
+                allows_public_access: rules.allow_public,
                 quota_bytes: rules.quota,
                 keeps_versions: rules.versioning,
                 removes_access_policy: rules.remove_access_policy,
@@ -323,7 +331,12 @@ fn info(status: &BucketStatus, usage: Option<BucketUsage>, footprint: Option<&pr
             usage.versioning + if usage.has_object_lock { ", with object lock" } else { "" },
         ));
         let policy = if usage.has_access_policy { ", with an access policy" } else { "" };
-        lines.push(("Access", format!("{}{policy}", if usage.is_public { "public" } else { "private" })));
+        let access = match (usage.is_public, usage.is_private) {
+            (true, _) => format!("public{policy}"),
+            (false, true) => format!("private{policy}"),
+            (false, false) => format!("objects can be public{policy}; bucket set --private blocks that"),
+        };
+        lines.push(("Access", access));
     }
     lines.extend(cold::facts(footprint, "in the whole store"));
     facts(&lines)

@@ -63,9 +63,13 @@ pub enum KeyCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Rights {
-    /// Buckets that the key may use, create and delete, separated by commas; * matches any text [default: all]
+    /// Buckets that the key may use, create and delete, separated by commas; * matches any text.
+    /// A pattern matches the buckets of a tenant only if it begins with the tenant's prefix [default: *]
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     buckets: Vec<String>,
+    /// Let its patterns match the buckets of all tenants, also of later ones
+    #[arg(long)]
+    with_tenants: bool,
     /// Let it only read and list them
     #[arg(long)]
     read_only: bool,
@@ -79,6 +83,7 @@ impl Rights {
         Ok(CreateKeyRequest {
             name: name.to_owned(),
             buckets: self.buckets,
+            with_tenants: self.with_tenants,
             read_only: self.read_only,
             access_policy: self.access_policy.as_deref().map(read_policy).transpose()?.unwrap_or_default(),
             ..Default::default()
@@ -106,7 +111,8 @@ pub async fn differences(
         KeyCommand::Import { rights, access_key, .. } => (rights, &json!(access_key)),
         KeyCommand::List | KeyCommand::Delete { .. } => return Ok(Vec::new()),
     };
-    let CreateKeyRequest { mut buckets, read_only, access_policy, .. } = rights.clone().request("")?;
+    let CreateKeyRequest { mut buckets, read_only, access_policy, with_tenants, .. } =
+        rights.clone().request("")?;
     if buckets.is_empty() {
         // For a tenant, all buckets are those of its prefix. Only a refusal shows that the caller is one.
         let pattern = present["buckets"][0].as_str().filter(|one| one.len() > 1 && one.ends_with('*'));
@@ -118,8 +124,12 @@ pub async fn differences(
     let policy = serde_json::from_str::<Value>(access_policy.trim_start_matches('\u{feff}'));
     let policy =
         Some(policy.map_or(access_policy, |policy| policy.to_string())).filter(|text| !text.is_empty());
-    let asked =
+    let mut asked =
         json!({ "access_key": id, "buckets": buckets, "read_only": read_only, "access_policy": policy });
+    // An earlier release has given this right to every key, so only its absence is a difference.
+    if with_tenants {
+        asked["with_tenants"] = true.into();
+    }
     Ok(compare(present, &asked))
 }
 
@@ -159,7 +169,8 @@ fn buckets(key: &KeyView) -> String {
         (false, "") => "",
         (false, _) => " (access policy)",
     };
-    format!("{}{limit}", key.buckets.join(","))
+    let tenants = if key.with_tenants { " (with tenants)" } else { "" };
+    format!("{}{tenants}{limit}", key.buckets.join(","))
 }
 
 fn created(view: NewKeyView) -> String {

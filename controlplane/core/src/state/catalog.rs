@@ -87,6 +87,8 @@ impl ClusterState {
             creator: new.creator.clone(),
             request: add.request,
             restore_mark: restore_mark.to_owned(),
+            begins_blocked: self.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+                && !self.catalog.unblocks_new_buckets,
         };
         self.change_catalog(touched).buckets.insert(index, bucket);
         Ok(Reply::Done)
@@ -162,6 +164,8 @@ impl ClusterState {
     }
 
     pub(super) fn add_key(&mut self, key: &AccessKey, touched: &mut Touched) -> Result<Reply, StateError> {
+        let excludes_tenants = key.excludes_tenants && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+        let key = &AccessKey { excludes_tenants, ..key.clone() };
         check_name("key", &key.name)?;
         if !key.user.is_empty() && self.roster().user(&key.user).is_none() {
             return Err(StateError::UserNotFound { name: key.user.clone() });
@@ -236,8 +240,11 @@ impl ClusterState {
         block: &BlockPublicAccess,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
-        if self.catalog.blocks_public_access != block.is_blocked {
-            self.change_catalog(touched).blocks_public_access = block.is_blocked;
+        let may_unblock = !block.is_blocked && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+        let switches = (block.is_blocked, block.unblocks_new_buckets && may_unblock);
+        if (self.catalog.blocks_public_access, self.catalog.unblocks_new_buckets) != switches {
+            let catalog = self.change_catalog(touched);
+            (catalog.blocks_public_access, catalog.unblocks_new_buckets) = switches;
         }
         Ok(Reply::Done)
     }

@@ -27,6 +27,7 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
     let request = proto::ChangeBucketRequest {
         name: action.fields.text("name")?,
         is_public: action.fields.optional("is_public")?,
+        allows_public_access: action.fields.flag("allow_public")?,
         quota_bytes: action.fields.limit_bytes("quota")?,
         removes_access_policy: action.fields.flag("remove_access_policy")?,
         keeps_versions: action.fields.optional("versioning")?,
@@ -38,6 +39,11 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
         return Err(Failure::new(
             Code::UpgradeUnfinished,
             "until the upgrade is finished, only S3 changes versioning",
+        ));
+    } else if request.allows_public_access && state.feature_level() < FeatureLevel::SAFE_DEFAULTS {
+        return Err(Failure::new(
+            Code::UpgradeUnfinished,
+            "until the upgrade is finished, only S3 removes a block of public access",
         ));
     }
     if action.is_trial() {
@@ -51,7 +57,9 @@ pub(super) async fn change_bucket(mut action: Action) -> Outcome {
                 &"has the rule vector, and so siblings instead of versions",
             ));
         }
-        if request.is_public == Some(true) && state.catalog().blocks_public_access {
+        if (request.is_public == Some(true) || request.allows_public_access)
+            && state.catalog().blocks_public_access
+        {
             let problem =
                 "the cluster blocks public access; first run xsan-cli cluster set public-access allow";
             return Err(Failure::new(Code::InvalidArgument, format!("bucket {}: {problem}", request.name)));
@@ -131,7 +139,8 @@ async fn signing_key(caller: &Caller, name: &str, bucket: &str, object: &str) ->
         policy.is_empty()
             || Policy::parse_of_key(policy).is_ok_and(|policy| policy.may_get(name, bucket, object))
     };
-    let is_fit = |key: &&AccessKey| is_seen(key) && key.allows(bucket) && may_get(&key.access_policy);
+    let is_fit =
+        |key: &&AccessKey| is_seen(key) && key.allows(bucket, state.roster()) && may_get(&key.access_policy);
     let missing = || format!("you have no key {name} that may get this object of bucket {bucket}");
     state.catalog().keys.iter().find(is_fit).cloned().ok_or_else(|| Failure::new(Code::NotFound, missing()))
 }

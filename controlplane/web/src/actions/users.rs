@@ -46,6 +46,7 @@ pub(super) async fn create_key(mut action: Action) -> Outcome {
     let request = proto::CreateKeyRequest {
         name: action.own("name", "key")?,
         buckets: action.fields.or_default("buckets")?,
+        with_tenants: action.fields.flag("with_tenants")?,
         read_only: action.fields.flag("read_only")?,
         ..Default::default()
     };

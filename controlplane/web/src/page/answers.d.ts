@@ -115,6 +115,7 @@ type Bucket = Stored &
     node: string | null;
     versioning: string | null;
     is_public: boolean | null;
+    is_private: boolean | null;
     has_access_policy: boolean | null;
     has_object_lock: boolean | null;
   };
@@ -137,6 +138,7 @@ type AccessKey = {
   name: string;
   access_key: string;
   buckets: string[];
+  with_tenants: boolean;
   read_only: boolean;
   access_policy?: string;
   user: string | null;

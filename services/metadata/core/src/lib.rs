@@ -25,8 +25,8 @@ mod vector;
 
 pub use call::Call;
 pub use error::Fault;
-pub use objects::RESTORE;
 pub use objects::expiry::expires_unix_ms;
+pub use objects::{PUBLIC_ACCESS_BLOCK, RESTORE};
 pub use service::{Action, Now, Service};
 pub use sessions::Ending;
 pub use tables::{Base, Changes};

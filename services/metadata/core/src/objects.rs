@@ -1,6 +1,6 @@
 //! Requests about one bucket: its settings here, and its keys in the modules below.
 //!
-//! The catalog in Raft says which buckets exist. A bucket without a record here is empty, with the default settings.
+//! The catalog in Raft says which buckets exist. A bucket without a record here is empty, with its first settings.
 
 mod condition;
 pub mod expiry;
@@ -29,6 +29,23 @@ use crate::tables::Transaction;
 ///
 /// It is missing until the restore has put its mark, and empty once the restore has ended.
 pub const RESTORE: &str = "restore";
+/// The name and the text of the document with which S3 blocks all public access.
+pub const PUBLIC_ACCESS_BLOCK: (&str, &str) = (
+    "public-access-block",
+    "<PublicAccessBlockConfiguration>\
+     <BlockPublicAcls>true</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>\
+     <IgnorePublicAcls>true</IgnorePublicAcls><RestrictPublicBuckets>true</RestrictPublicBuckets>\
+     </PublicAccessBlockConfiguration>",
+);
+
+impl BucketName {
+    /// The settings until the first change stores a record. So no moment lies between a bucket's creation and its block.
+    fn first_record(&self) -> BucketRecord {
+        let (name, text) = PUBLIC_ACCESS_BLOCK;
+        let documents = self.begins_blocked.then(|| (name.to_owned(), text.into())).into_iter().collect();
+        BucketRecord { documents, ..BucketRecord::default() }
+    }
+}
 
 impl BucketRecord {
     /// Refuses a run of a restore that another run has overtaken. Clients may have deleted its values since.
@@ -76,7 +93,7 @@ pub fn execute(
     origin: Origin,
     asked: &Asked,
 ) -> Result<Answer, Stop> {
-    let record = txn.get(&keys::with(BUCKETS, name.id))?.unwrap_or_default();
+    let record = txn.get(&keys::with(BUCKETS, name.id))?.unwrap_or_else(|| name.first_record());
     let mut bucket = Bucket { name, record, origin };
     if bucket.record.is_closed {
         return Err(Refusal::new(Code::BucketNotFound, bucket.object()).into());

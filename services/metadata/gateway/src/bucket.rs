@@ -100,10 +100,11 @@ impl Bucket {
     }
 
     async fn send<C: Call>(&self, session: &Arc<Session>, call: C) -> Result<C::Output> {
-        let proto::Bucket { id, name, .. } = self.record.clone();
+        let proto::Bucket { id, name, begins_blocked, .. } = self.record.clone();
         let keeps_siblings = self.record.conflicts() == Conflicts::Vector;
         let revision = self.assumption.as_ref().map(|assumption| assumption.revision());
-        match session.call(Some(BucketName { id, name, keeps_siblings, revision }), call).await {
+        let bucket = BucketName { id, name, keeps_siblings, revision, begins_blocked };
+        match session.call(Some(bucket), call).await {
             // The gateway that closed the bucket may have died before it changed the catalog.
             Err(refusal) if refusal.reason() == Code::BucketNotFound => {
                 match self.client.router.link.remove_bucket(&self.record).await?.bucket(&self.record.name) {

@@ -6,6 +6,7 @@ use http::HeaderMap;
 use xsan_meta_core::proto::{Attributes, Tag};
 use xsan_protocol::proto::AccessKey;
 use xsan_s3_rights::{Acl, Action, Facts, Policy};
+use xsan_trust::View;
 
 use crate::request::{Exchange, header, parameters};
 use crate::wire;
@@ -16,6 +17,8 @@ pub struct Sender {
     pub key: Option<AccessKey>,
     /// That of the key.
     pub policy: Option<Arc<Policy>>,
+    /// Has the tenants, whose buckets the key may lack.
+    pub view: Arc<View>,
     /// With those that a presigned URL has in its query.
     pub headers: Arc<HeaderMap>,
     pub query: Vec<(String, String)>,
@@ -70,7 +73,8 @@ impl Sender {
     /// Whether the key has own rights in a bucket.
     pub fn has_bucket(&self, bucket: &str) -> bool {
         self.key.as_ref().is_some_and(|key| {
-            key.allows(bucket) && self.policy.as_ref().is_none_or(|policy| policy.reaches(&key.name, bucket))
+            key.allows(bucket, &self.view.roster)
+                && self.policy.as_ref().is_none_or(|policy| policy.reaches(&key.name, bucket))
         })
     }
 

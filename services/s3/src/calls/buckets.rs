@@ -64,6 +64,9 @@ pub async fn create_bucket(
         return Err(s3_error!(InvalidLocationConstraint, "the location is not the name of a region"));
     }
     let (acl, mut changes) = first_settings(context).await?;
+    if acl != Acl::Private {
+        check_public_creation(context, &name).await?;
+    }
     if !["", wire::DEFAULT_REGION].contains(&region) {
         changes.push((Action::CreateBucket, settings::change(location.as_ref())));
     }
@@ -100,6 +103,25 @@ pub async fn create_bucket(
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")), bucket_arn: None })
 }
 
+/// Refuses a public ACL before the bucket exists, if its block would refuse it afterwards.
+async fn check_public_creation(context: &Context<'_>, name: &str) -> S3Result {
+    let gateway = &context.access.gateway;
+    let catalog = gateway.catalog().await.or_s3()?;
+    let begins_blocked =
+        gateway.link().level() >= FeatureLevel::SAFE_DEFAULTS && !catalog.unblocks_new_buckets;
+    if catalog.blocks_public_access {
+        Err(error::blocked_by_cluster())
+    } else if begins_blocked && catalog.bucket(name).is_none() {
+        Err(error::custom(
+            "InvalidBucketAclWithBlockPublicAccessError",
+            http::StatusCode::BAD_REQUEST,
+            "a new bucket blocks public access; create it without an ACL, and then send DeletePublicAccessBlock",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
 /// The ACL that the headers of a `CreateBucket` ask for, and all their changes with the actions that they need.
 async fn first_settings(context: &Context<'_>) -> S3Result<(Acl, Vec<(Action, Configure)>)> {
     let (headers, link) = (&context.headers, context.access.gateway.link());
@@ -111,9 +133,6 @@ async fn first_settings(context: &Context<'_>) -> S3Result<(Acl, Vec<(Action, Co
         changes.push((Action::PutBucketObjectLockConfiguration, locks::enabling()));
     }
     if let Some(name) = acl::stored(acl) {
-        if link.catalog().blocks_public_access {
-            return Err(error::public_access_blocked("cluster"));
-        }
         changes.push((Action::PutBucketAcl, settings::change_text(settings::ACL, Some(name.into()))));
     }
     if !changes.is_empty() {

@@ -43,8 +43,8 @@ pub async fn put_bucket_policy(
         .map_err(|error| s3_error!(MalformedPolicy, "{error}"))?;
     let is_public = policy.is_public();
     let admitted = context.gate().require(move |visit, terms| match is_public {
-        true if visit.is_public_blocked => Err(error::public_access_blocked("cluster")),
-        true if terms.refuses_public_policy => Err(error::public_access_blocked("bucket")),
+        true if visit.is_public_blocked => Err(error::blocked_by_cluster()),
+        true if terms.refuses_public_policy => Err(error::blocked_by_bucket(&visit.bucket)),
         _ => Ok(()),
     });
     admitted.await?;

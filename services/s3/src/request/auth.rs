@@ -103,6 +103,7 @@ impl S3Access for Keys {
         let sender = Arc::new(Sender {
             key,
             policy,
+            view: self.0.trust.view(),
             headers,
             query,
             step: Step::of(call),

@@ -95,6 +95,7 @@ class Backups(OwnBuckets):
         done = try_cli("backup", "restore", "ruled/", "--name", "rehearsal", *self.place)
         self.assertIn("an access policy, expiry rules, object lock", done.stderr)
         self.refused("AccessDenied", anonymous.get_object, Bucket="rehearsal", Key="a")
+        self.assertTrue(cli("bucket", "info", "rehearsal")["is_private"])
         s3.delete_object(Bucket="rehearsal", Key="a", VersionId=s3.head_object(Bucket="rehearsal", Key="a")["VersionId"])
         s3.delete_bucket(Bucket="rehearsal")
         self.fails(2, "restore", "ruled/", "--name", "other", "--with-rules", *self.place)

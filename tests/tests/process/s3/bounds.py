@@ -109,6 +109,7 @@ class SmallObjects(Cases):
     def test_deleted_space_is_used_again(self):
         """The space of objects in the database stayed in use, and so did the gaps between others."""
         # Requests without signatures are several times cheaper for Python.
+        s3.delete_public_access_block(Bucket="one")
         s3.put_bucket_acl(Bucket="one", ACL="public-read-write")
         ballast = [f"ballast{number}" for number in range(6)]
         for key in ballast:

@@ -71,7 +71,7 @@ resource "aws_s3_bucket_cors_configuration" "it" {
 }
 
 resource "aws_s3_bucket_policy" "it" {
-  bucket = aws_s3_bucket.it.id
+  bucket = aws_s3_bucket_public_access_block.it.bucket
   policy = jsonencode({
     Version   = "2012-10-17"
     Statement = [{ Effect = "Allow", Principal = "*", Action = "s3:GetObject", Resource = "${aws_s3_bucket.it.arn}/public/*" }]

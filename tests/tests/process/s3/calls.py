@@ -307,6 +307,7 @@ class ThreeNodes(OwnBuckets):
             self.assertEqual(shown(query), [(None, None)] * 2)
         grant = {"Effect": "Allow", "Principal": "*", "Action": ["s3:ListBucket", "s3:GetObject"],
                  "Resource": [f"arn:aws:s3:::{self.bucket}", f"arn:aws:s3:::{self.bucket}/public"]}
+        s3.delete_public_access_block(Bucket=self.bucket)
         s3.put_bucket_policy(Bucket=self.bucket, Policy=json.dumps({"Statement": grant}))
         self.assertEqual(shown("list-type=2&metadata=true", follow), [(None, None), ("public", None)])
 

@@ -91,6 +91,7 @@ class Features(OwnBuckets):
         self.assertTrue(self.read(Key="39") == data)
 
     def test_forms(self):
+        s3.delete_public_access_block(Bucket=self.bucket)
         data = random.Random(3).randbytes(2 * MIB)
         for signature in ["s3v4", "s3"]:
             wishes = {"Content-Type": "text/plain", "success_action_status": "201"}
@@ -268,6 +269,7 @@ class Features(OwnBuckets):
             statement = {"Effect": "Deny", "Principal": "*", "Action": action, "Resource": "*"} | ({"Condition": condition} if condition else {})
             s3.put_bucket_policy(Bucket=self.bucket, Policy=json.dumps({"Statement": statement}))
 
+        s3.delete_public_access_block(Bucket=self.bucket)
         s3.put_object(**self.at, Tagging="class=secret")
         copy = {"x-amz-copy-source": f"/{self.bucket}/%61?versionId=null"}
         for condition, headers in [

@@ -65,6 +65,7 @@ fn s3cmd(servers: &Servers, directory: &Path) {
     ];
     run_lines(command, &lines);
     assert_same_tree(directory, "back");
+    servers.cluster.run("bucket set cmd --allow-public").unwrap();
     run_lines(
         command,
         &[
@@ -91,6 +92,7 @@ fn mc(servers: &Servers, directory: &Path, program: &Path) {
         [&alias, "mb --with-lock x/minio", "mirror tree x/minio", "mirror x/minio mirrored", "stat x/minio"];
     assert!(run_lines(command, &lines).contains("Anonymous: Disabled"));
     assert_same_tree(directory, "mirrored");
+    servers.cluster.run("bucket set minio --allow-public").unwrap();
     let lines = [
         "ilm rule add --expire-days 77 x/minio",
         "anonymous set download x/minio/large",

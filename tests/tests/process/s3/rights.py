@@ -103,7 +103,7 @@ class Rights(Cases):
     @classmethod
     def setUpClass(cls):
         cls.senders = {
-            "writer": new_client("writer"),
+            "writer": new_client("writer", "--with-tenants"),
             "reader": new_client("reader", "--read-only"),
             "other": new_client("other", "--buckets", "other-*"),
             "tenant": client(ENDPOINTS[-1], os.environ["TENANT_KEY"].split()),
@@ -117,6 +117,7 @@ class Rights(Cases):
         def check(name):
             (action, arguments), bucket = CALLS[name], name.lower()
             s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+            s3.delete_public_access_block(Bucket=bucket)
             s3.put_object(Bucket=bucket, **KEY)
             if "UploadId" in arguments:
                 arguments = arguments | {"UploadId": s3.create_multipart_upload(Bucket=bucket, **KEY)["UploadId"]}
@@ -140,6 +141,7 @@ class Rights(Cases):
         served = set(re.findall(r"\((\w+)Input\)", CALLS_RS.read_text()))
         self.assertEqual(served, CALLS.keys() | {"ListBuckets", "CreateBucket"})
         s3.create_bucket(Bucket="public-source")
+        s3.delete_public_access_block(Bucket="public-source")
         s3.put_object(Bucket="public-source", **KEY, ACL="public-read")
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(check, CALLS))
@@ -147,6 +149,48 @@ class Rights(Cases):
         self.assertEqual(self.who_may("CreateBucket", Bucket="new"), {"writer"})
         self.assertEqual(self.who_may("CreateBucket", Bucket="web-new"), {"writer", "tenant"})
         self.assertEqual(self.who_may("HeadBucket", Bucket="missing"), {"writer", "reader"})
+
+    def test_a_new_bucket_is_private_until_it_is_shared(self):
+        """A bucket that `bucket info` called private answered an anonymous GET, after an upload with a public ACL."""
+
+        def access(bucket):
+            info = cli("bucket", "info", bucket)
+            return info["is_private"], info["is_public"]
+
+        cli("bucket", "create", "by-cli")
+        s3.create_bucket(Bucket="by-s3")
+        for bucket in ["by-cli", "by-s3"]:
+            at = {"Bucket": bucket, **KEY}
+            self.refused("AccessDenied", s3.put_object, **at, ACL="public-read")
+            # The first change stores the settings.
+            s3.put_bucket_tagging(Bucket=bucket, **TAGS)
+            self.refused("AccessDenied", lambda bucket=bucket: set_policy(bucket, Action="s3:GetObject"))
+            switches = s3.get_public_access_block(Bucket=bucket)["PublicAccessBlockConfiguration"]
+            self.assertEqual((list(switches.values()), access(bucket)), ([True] * 4, (True, False)))
+            cli("bucket", "set", bucket, "--allow-public")
+            s3.put_object(**at, ACL="public-read")
+            self.assertEqual((may(anonymous.get_object, **at), access(bucket)), (True, (False, False)))
+        self.refused("InvalidBucketAclWithBlockPublicAccessError", s3.create_bucket, Bucket="listed", ACL="public-read")
+        self.refused("404", s3.head_bucket, Bucket="listed")
+        s3.create_bucket(Bucket="earlier")
+        cli("cluster", "set", "public-access", "allow-new")
+        s3.create_bucket(Bucket="listed", ACL="public-read")
+        self.refused("NoSuchPublicAccessBlockConfiguration", s3.get_public_access_block, Bucket="listed")
+        cli("cluster", "set", "public-access", "allow")
+        s3.create_bucket(Bucket="later")
+        self.assertEqual([access(name) for name in ["earlier", "listed", "later"]], [(True, False), (False, True), (True, False)])
+
+    def test_a_new_key_reaches_a_tenant_only_on_request(self):
+        """`key create` without options gave the buckets of all tenants."""
+        at = {"Bucket": "web-own", **KEY}
+        self.senders["tenant"].create_bucket(Bucket="web-own")
+        self.senders["tenant"].put_object(**at)
+        for name, options, reaches in [("plain", [], False), ("wide", ["--buckets", "w*"], False),
+                                       ("named", ["--buckets", "web-*"], True), ("every", ["--with-tenants"], True)]:
+            key = new_client(name, *options)
+            is_listed = "web-own" in [bucket["Name"] for bucket in key.list_buckets()["Buckets"]]
+            found = [is_listed, may(key.get_object, **at), may(key.create_bucket, Bucket=f"web-{name}")]
+            self.assertEqual(found, [reaches] * 3, name)
 
     def test_rules_without_effect_are_refused(self):
         for bucket in ["slips", "web-slips"]:
@@ -224,6 +268,7 @@ class Rights(Cases):
     def test_acls_conditions_and_switches(self):
         at, own, everyone = {"Bucket": "site", **KEY}, {"writer", "reader"}, {"writer", "reader", "other", "anonymous"}
         s3.create_bucket(Bucket="site")
+        cli("bucket", "set", "site", "--allow-public")
         s3.put_object(**at, ACL="authenticated-read")
         self.assertEqual(self.who_may("GetObject", **at), own | {"other"})
         s3.put_object_acl(**at, ACL="public-read")

@@ -201,6 +201,7 @@ const createKey = () =>
     fields: [
       newName(),
       nameList('buckets', 'Buckets', '--buckets', `${session.prefix}*`),
+      ...(session.prefix ? [] : [checkbox('with_tenants', 'Also the buckets of all tenants', '--with-tenants')]),
       checkbox('read_only', 'Read-only', '--read-only'),
     ],
     command: ({ name }) => ['key', 'create', name],
@@ -214,9 +215,10 @@ const createKey = () =>
   }));
 
 /** @param {AccessKey} key */
-const keyRights = ({ buckets, read_only, access_policy }) => [
+const keyRights = ({ buckets, with_tenants, read_only, access_policy }) => [
   list(buckets),
   ' ',
+  with_tenants && !session.prefix && badge('with tenants', 'warning'),
   read_only && badge('read-only', 'info'),
   !!access_policy && badge('access policy', 'info'),
 ];

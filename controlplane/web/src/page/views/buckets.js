@@ -28,12 +28,13 @@ const marks = ({ state, is_public, has_object_lock }) => [
 ];
 
 /** @type {(bucket: Bucket, rules?: BucketRules) => Content} */
-function settings({ versioning, is_public, has_access_policy, has_object_lock }, rules) {
+function settings({ versioning, is_public, is_private, has_access_policy, has_object_lock }, rules) {
   const [lock, others] = [rules?.lock, rules?.rules.filter((rule) => !/policy|lock/.test(rule))];
   const mode = lock?.is_compliance ? 'compliance' : 'governance';
+  const access = is_private ? 'only with a key' : 'objects can be public';
   return facts([
     ['Versioning', versioning],
-    ['Access', [is_public ? 'public' : 'only with a key', has_access_policy && ', by an access policy']],
+    ['Access', [is_public ? 'public' : access, has_access_policy && ', by an access policy']],
     has_object_lock && [
       'Object lock',
       lock?.days
@@ -89,12 +90,13 @@ export function buckets() {
 
 /** @param {Bucket} bucket */
 function buttons(bucket) {
-  const { name, is_public, quota_bytes, versioning, has_access_policy } = bucket;
+  const { name, is_public, is_private, quota_bytes, versioning, has_access_policy } = bucket;
   const keeping = checkbox('versioning', 'Keep deleted and replaced objects as versions', (text) => [
     '--versioning',
     text === 'true' ? 'on' : 'off',
   ]);
   const removal = checkbox('remove_access_policy', 'Remove its access policy', '--remove-access-policy');
+  const unblocking = checkbox('allow_public', 'Let policies and ACLs make objects public', '--allow-public');
   const publicity = checkbox('is_public', 'Anyone may read its objects', (text) => [
     text === 'true' ? '--public-read' : '--private',
   ]);
@@ -106,6 +108,7 @@ function buttons(bucket) {
         sizeLimit('quota', 'Quota', quota_bytes),
         { ...keeping, present: `${versioning === 'enabled'}` },
         { ...publicity, present: `${Boolean(is_public)}` },
+        ...(is_private ? [unblocking] : []),
         ...(has_access_policy ? [removal] : []),
       ],
       given: { name },
