@@ -33,7 +33,7 @@ pub fn retention(is_compliance: bool, until: &Timestamp) -> S3Result<Retention> 
     if until_unix_ms <= wire::now_unix_ms() {
         return Err(s3_error!(InvalidArgument, "the end of a retention must be in the future"));
     }
-    Ok(Retention { until_unix_ms, is_compliance })
+    Ok(Retention { until_unix_ms, is_compliance, unconfirmed_days: 0 })
 }
 
 /// The retention and the legal hold that the headers of a put ask for.
@@ -111,7 +111,7 @@ mod tests {
             outcome(of_request(&headers(&format!("{MODE}: {mode}\n{UNTIL}: {until}\n{HOLD}: {hold}"))))
         };
         let (future, until_unix_ms) = ("2999-01-01T00:00:00.250Z", 32_472_144_000_250);
-        let retained = |is_compliance| Some(Retention { until_unix_ms, is_compliance });
+        let retained = |is_compliance| Some(Retention { until_unix_ms, is_compliance, unconfirmed_days: 0 });
         assert_eq!(parse("COMPLIANCE", future, "OFF"), Ok((retained(true), false)));
         assert_eq!(parse("GOVERNANCE", future, "ON"), Ok((retained(false), true)));
         for (mode, until, hold) in [

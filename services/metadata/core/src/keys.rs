@@ -22,6 +22,7 @@ pub const INDEXES: &[u8] = b"i";
 /// The number of values that use a content, if there are several.
 pub const USERS: &[u8] = b"R";
 pub const TALLY: &[u8] = b"T";
+pub const UNCONFIRMED: &[u8] = b"t";
 pub const QUEUES: &[u8] = b"m";
 pub const NOTICES: &[u8] = b"e";
 pub const COUNTS: &[u8] = b"n";

@@ -78,5 +78,7 @@ pub const SNAPSHOT_UNUSED_MAX: Duration = Duration::from_secs(5);
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the service's background work.
 pub const TICK: Duration = Duration::from_millis(100);
+/// A service uses its own wall clock while that is this close to the time of the voters.
+pub const CLOCK_SLACK_MS: u64 = 60_000;
 /// A client may repeat a change through another node for this long.
 pub const REPEAT_WINDOW: Duration = Duration::from_secs(600);

@@ -8,6 +8,7 @@ mod listing;
 mod locks;
 pub mod notices;
 pub mod tally;
+pub mod times;
 mod uploads;
 mod values;
 
@@ -67,6 +68,7 @@ impl BucketRecord {
 pub struct Origin {
     pub session: u64,
     pub node: u32,
+    /// For stamps. No age ends by it.
     pub unix_ms: u64,
     pub cluster: Cluster,
 }

@@ -27,6 +27,7 @@ use crate::keys::Key;
 use crate::limits::{CHECKPOINT_INTERVAL, LEASE, PARKED_MAX, SNAPSHOT_UNUSED_MAX, TAKEOVER_WAIT, TICK};
 use crate::log::{Log, Piece, Ring};
 use crate::objects::expiry::Sweep;
+use crate::objects::times::Reading;
 use crate::objects::{Cluster, Origin, notices, tally};
 use crate::proto::reply::Body as Answer;
 use crate::proto::request::Body as Asked;
@@ -50,7 +51,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 pub struct Now {
     /// From a clock that never stops or jumps.
     pub boot: Duration,
-    /// From the wall clock, for the times of objects.
+    /// From the wall clock of this node, which may be wrong.
     pub unix_ms: u64,
 }
 
@@ -113,8 +114,7 @@ pub struct Service<C> {
     keys_max: usize,
     runs: BTreeMap<u32, u64>,
     level: FeatureLevel,
-    /// The last answer of the voters, and the time of its arrival.
-    clocks: Option<(Clocks, Duration)>,
+    clocks: Option<Reading>,
     has_buckets: bool,
     last_tick: Duration,
     /// The end of the last time that has not counted as silence.
@@ -122,7 +122,7 @@ pub struct Service<C> {
     /// The time of the next step, and its places among contents and files. `None`: that pass is complete.
     reclaim: (Duration, Option<contents::Cursor>, Option<Key>),
     sweep: (Duration, Sweep),
-    /// The rules have changed since the sweep began.
+    /// The rules have changed since the sweep began, or the voters have first answered.
     sweeps_again: bool,
     /// The last time at which it had a session. `None`: it serves no snapshot.
     snapshot_used: Option<Duration>,
@@ -218,20 +218,21 @@ impl<C> Service<C> {
         self.level = level;
     }
 
-    /// Takes the wall clocks of the voters, by which retentions end.
-    pub const fn on_clocks(&mut self, now: Now, clocks: Clocks) {
-        self.clocks = Some((clocks, now.boot));
+    /// Takes the wall clocks of the voters, by which objects get their times, and ages and retentions end.
+    pub fn on_clocks(&mut self, now: Now, clocks: Clocks) {
+        let new = Reading { clocks, arrived: now.boot };
+        if self.clocks.is_none() {
+            self.sweep_soon(now.boot);
+        }
+        self.clocks = self.clocks.filter(|old| old.outweighs(new)).or(Some(new));
+    }
+
+    fn sweep_soon(&mut self, now: Duration) {
+        (self.sweep.0, self.sweeps_again) = (self.sweep.0.min(now + TICK), true);
     }
 
     fn cluster(&self, now: Now) -> Cluster {
-        let clocks = self.clocks.map(|(clocks, read)| {
-            let ms = now.boot.saturating_sub(read).as_millis() as u64;
-            Clocks {
-                reached_unix_ms: clocks.reached_unix_ms + ms,
-                unpassed_unix_ms: clocks.unpassed_unix_ms + ms,
-            }
-        });
-        Cluster { level: self.level, clocks }
+        Cluster { level: self.level, clocks: self.clocks.map(|reading| reading.at(now.boot)) }
     }
 
     fn room(&self) -> Room {
@@ -256,11 +257,11 @@ impl<C> Service<C> {
         let (mut txn, bytes_max) = (self.tables.begin(), self.log.change_bytes_max());
         self.sessions.leases.advance(now.boot);
         let may_wait = now.boot < arrived + PARKED_MAX;
-        let (unix_ms, is_read_only) = (now.unix_ms, self.snapshot_used.is_some());
+        let (cluster, is_read_only) = (self.cluster(now), self.snapshot_used.is_some());
         let terms = Terms {
             arrived,
-            unix_ms,
-            cluster: self.cluster(now),
+            unix_ms: cluster.stamp_unix_ms(now.unix_ms),
+            cluster,
             room: self.room(),
             bytes_max,
             may_wait,
@@ -289,7 +290,7 @@ impl<C> Service<C> {
             None => {}
         }
         if matches!(request.body, Some(Asked::Configure(_) | Asked::CloseBucket(_))) {
-            (self.sweep.0, self.sweeps_again) = (self.sweep.0.min(now.boot + TICK), true);
+            self.sweep_soon(now.boot);
         }
         if matches!(&answer, Answer::Quota(quota) if quota.is_counting) {
             self.reclaim.0 = self.reclaim.0.min(now.boot + STEP_PAUSE);
@@ -435,8 +436,9 @@ impl<C> Service<C> {
             self.reclaim(now)?;
         }
         if now.boot >= self.sweep.0 {
-            let sweep = std::mem::take(&mut self.sweep.1);
-            let origin = Origin { unix_ms: now.unix_ms, cluster: self.cluster(now), ..Origin::default() };
+            let (sweep, cluster) = (std::mem::take(&mut self.sweep.1), self.cluster(now));
+            let origin = Origin { unix_ms: cluster.stamp_unix_ms(now.unix_ms), cluster, ..Origin::default() };
+            self.change(|txn, _| cluster.confirm(txn))?;
             let next = self.change(|txn, _| match sweep.step(txn, origin) {
                 Ok(next) => Ok(next),
                 Err(Stop::Failed(fault)) => Err(fault),
@@ -454,8 +456,9 @@ impl<C> Service<C> {
             (None, None) => (Some(contents::Cursor::default()), Some(Key::new())),
             places => places,
         };
+        let clocks = self.cluster(now).clocks;
         let (content, file, is_counting, has_dirty) = self.change(|txn, sessions| {
-            sessions::forget_repeats(txn, now.unix_ms)?;
+            clocks.map_or(Ok(()), |clocks| sessions::forget_repeats(txn, clocks.reached_unix_ms))?;
             let is_unread = |content, position| sessions.is_unread(content, position);
             let content = content.map(|at| contents::reclaim(txn, at, is_unread)).transpose()?.flatten();
             let file = file.map(|from| files::reclaim::step(txn, sessions, from)).transpose()?.flatten();

@@ -1,10 +1,11 @@
 //! Deletes expired values and uploads by the rules of their bucket, and the uploads of deleted buckets.
 //!
 //! A sweep visits all buckets in small steps, each in one transaction. Its place is not logged: a successor starts again.
+//! Nothing expires by the clock of this node: `times` has the rules.
 
 use xsan_formats::error::Code;
 
-use super::{Bucket, Origin};
+use super::{Bucket, Origin, times};
 use crate::error::{Fault, Stop};
 use crate::keys::{self, BUCKETS, Key, Named};
 use crate::limits::DAY_MS;
@@ -84,9 +85,20 @@ impl Sweep {
 }
 
 impl Bucket<'_> {
+    /// Whether so many days have ended since the value or upload with this id and time was made.
+    fn has_aged(
+        &self,
+        txn: &Transaction,
+        (id, unix_ms): (u64, u64),
+        days: Option<u32>,
+    ) -> Result<bool, Fault> {
+        let has_ended =
+            |since| days.is_some_and(|days| self.origin.cluster.has_reached(end_of_days(since, days)));
+        Ok(has_ended(unix_ms) && times::earliest_unix_ms(txn, id)?.is_some_and(has_ended))
+    }
+
     /// Visits one record, and returns the next place.
     fn visit(&self, txn: &mut Transaction, place: Place) -> Result<Option<Place>, Stop> {
-        let now = self.origin.unix_ms;
         match place {
             Place::Uploads(from) => {
                 let Some((place, upload)) =
@@ -97,9 +109,7 @@ impl Bucket<'_> {
                 let key = Named::name(&place);
                 let rules = self.record.rules.iter().filter(|rule| key.starts_with(&rule.prefix));
                 let days = rules.filter_map(|rule| rule.upload_days).min();
-                if self.record.is_closed
-                    || days.is_some_and(|days| end_of_days(upload.begun_unix_ms, days) <= now)
-                {
+                if self.record.is_closed || self.has_aged(txn, (upload.id, upload.begun_unix_ms), days)? {
                     self.abort_upload(txn, &key, upload.id)?;
                 }
                 Ok(Some(Place::Uploads(keys::behind(&place))))
@@ -125,7 +135,7 @@ impl Bucket<'_> {
                     .filter(|rule| newer >= rule.earlier_kept)
                     .filter_map(|rule| rule.earlier_days)
                     .min();
-                if days.is_some_and(|days| end_of_days(unix_ms, days) <= now) {
+                if self.has_aged(txn, (id, unix_ms), days)? {
                     self.expire(txn, &key, Some(value.version()))?;
                 }
                 Ok(Some(Place::Versions {
@@ -156,11 +166,18 @@ impl Bucket<'_> {
 
     /// Whether the latest value of a key has expired. A delete marker expires only without earlier versions.
     fn has_expired(&self, txn: &Transaction, key: &str, latest: &Value) -> Result<bool, Fault> {
-        let is_due = |rule: &ExpiryRule| {
-            let is_old = expires_unix_ms(rule, latest).is_some_and(|time| time <= self.origin.unix_ms);
-            selects(rule, key, latest) && (is_old || latest.is_delete_marker && rule.removes_lone_markers)
-        };
-        let hides_versions = latest.is_delete_marker && self.version_below(txn, key, latest.id)?.is_some();
-        Ok(!hides_versions && self.record.rules.iter().any(is_due))
+        if latest.is_delete_marker && self.version_below(txn, key, latest.id)?.is_some() {
+            return Ok(false);
+        }
+        for rule in self.record.rules.iter().filter(|rule| selects(rule, key, latest)) {
+            let is_old = match rule.at_unix_ms {
+                Some(unix_ms) => self.origin.cluster.has_reached(unix_ms),
+                None => self.has_aged(txn, (latest.id, latest.modified_unix_ms), rule.days)?,
+            };
+            if is_old || latest.is_delete_marker && rule.removes_lone_markers {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -35,6 +35,7 @@ impl Bucket<'_> {
 
     pub(super) fn begin_upload(&self, txn: &mut Transaction, begin: &BeginUpload) -> Result<Upload, Stop> {
         self.check_attributes(&begin.key, begin.attributes.as_ref())?;
+        self.origin.cluster.on_stamped(txn)?;
         let upload = Upload {
             id: txn.new_id(),
             begun_unix_ms: self.origin.unix_ms,

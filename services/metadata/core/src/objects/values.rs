@@ -183,16 +183,23 @@ impl Bucket<'_> {
     }
 
     /// Gives a new value or delete marker its id and time. No value is older than one that it follows.
-    fn stamp(&self, txn: &mut Transaction, latest: Option<&Value>, rule: &Rule, value: Value) -> Value {
+    fn stamp(
+        &self,
+        txn: &mut Transaction,
+        latest: Option<&Value>,
+        rule: &Rule,
+        value: Value,
+    ) -> Result<Value, Fault> {
+        self.origin.cluster.on_stamped(txn)?;
         let unix_ms = rule.restored.map_or(self.origin.unix_ms, |saved| saved.unix_ms);
-        Value {
+        Ok(Value {
             id: txn.new_value_id(),
             restored_id: rule.restored.map_or(0, |saved| saved.id),
             is_null: self.record.versioning() != Versioning::Enabled
                 || rule.restored.is_some_and(|saved| saved.is_null),
             modified_unix_ms: unix_ms.max(latest.map_or(0, |latest| latest.modified_unix_ms)),
             ..value
-        }
+        })
     }
 
     /// Makes `value` the newest of its key. `event` names the call in notifications.
@@ -212,7 +219,7 @@ impl Bucket<'_> {
         }
         let latest = self.find(txn, key, &entry, None)?;
         self.check_order(key, latest.as_ref(), rule)?;
-        let mut value = self.stamp(txn, latest.as_ref(), rule, value);
+        let mut value = self.stamp(txn, latest.as_ref(), rule, value)?;
         self.retain(&mut value);
         self.replace(txn, key, &mut entry, rule)?;
         if entry.siblings.len() >= SIBLINGS_MAX {
@@ -337,7 +344,7 @@ impl Bucket<'_> {
         let adds_marker = deletion.version.is_none() && self.record.versioning() != Versioning::Off;
         let event = format!("{cause}:{}", if adds_marker { "DeleteMarkerCreated" } else { "Delete" });
         if let Some(named) = named.as_ref().filter(|_| !adds_marker) {
-            self.check_unlocked(key, named, rule.bypasses_governance)?;
+            self.check_unlocked(txn, key, named, rule.bypasses_governance)?;
         }
         self.check_queues(txn, key, &event)?;
         let mut outcome = Outcome::default();
@@ -349,7 +356,7 @@ impl Bucket<'_> {
                     named.as_ref(),
                     &rule,
                     Value { is_delete_marker: true, ..Value::default() },
-                );
+                )?;
                 self.archive(txn, key, outcome.marker.insert(marker))?;
             }
         } else if let Some(mut value) = named {
@@ -402,24 +409,25 @@ impl Bucket<'_> {
     }
 
     pub(super) fn set_tags(&self, txn: &mut Transaction, set: &SetTags) -> Result<Stored, Stop> {
-        self.change_attributes(txn, &set.key, set.version, |attributes| {
+        self.change_attributes(txn, &set.key, set.version, |_, _, attributes| {
             attributes.tags.clone_from(&set.tags);
             Ok(())
         })
     }
 
+    /// `change` also gets the id of the value.
     pub(super) fn change_attributes(
         &self,
         txn: &mut Transaction,
         key: &str,
         version: Option<u64>,
-        change: impl FnOnce(&mut Attributes) -> Result<(), Refusal>,
+        change: impl FnOnce(&Transaction, u64, &mut Attributes) -> Result<(), Stop>,
     ) -> Result<Stored, Stop> {
         self.check_key(key)?;
         let mut entry = self.entry(txn, key)?;
         let found = self.find(txn, key, &entry, version)?.filter(|value| !value.is_delete_marker);
         let mut value = found.ok_or_else(|| self.missing(key, version.is_some()))?;
-        change(value.attributes.get_or_insert_default())?;
+        change(txn, value.id, value.attributes.get_or_insert_default())?;
         self.check_attributes(key, value.attributes.as_ref())?;
         if let Some(current) = entry.siblings.first_mut().filter(|current| current.id == value.id) {
             current.clone_from(&value);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
+use xsan_formats::proto::Clocks;
 use xsan_meta_core::limits::{INLINE_BYTES_MAX, PAGE, TAKEOVER_WAIT};
 use xsan_meta_core::log::Ring;
 use xsan_meta_core::proto::allocate::Purpose;
@@ -30,6 +31,8 @@ pub struct Harness {
     pub bucket: BucketName,
     /// Only a test moves the wall clock.
     pub now: Now,
+    /// Whether the voters answer all the time, with that clock.
+    pub has_same_clocks: bool,
     /// While this is set, the volume carries out no request.
     pub is_stalled: bool,
     pub answers: VecDeque<reply::Body>,
@@ -69,6 +72,7 @@ impl Harness {
             service: Service::recover(Box::new(BTreeMap::new()), ring, &log, now).unwrap(),
             bucket: BucketName { id: 1, name: "photos".to_owned(), ..BucketName::default() },
             now: Now { boot: TAKEOVER_WAIT, ..now },
+            has_same_clocks: true,
             is_stalled: false,
             answers: VecDeque::new(),
             caching: None,
@@ -97,9 +101,23 @@ impl Harness {
         self.settle();
     }
 
+    /// The voters answer with this time, and then no more.
+    pub fn set_clocks(&mut self, unix_ms: u64) {
+        self.has_same_clocks = false;
+        self.service.on_clocks(self.now, Clocks { reached_unix_ms: unix_ms, unpassed_unix_ms: unix_ms });
+    }
+
+    fn inform(&mut self) {
+        self.service.set_level(self.level);
+        if self.has_same_clocks {
+            self.set_clocks(self.now.unix_ms);
+            self.has_same_clocks = true;
+        }
+    }
+
     /// Carries out actions until the service has none.
     pub fn settle(&mut self) {
-        self.service.set_level(self.level);
+        self.inform();
         loop {
             self.actions.extend(self.service.turn(self.now).unwrap());
             self.service.check_invariants(self.now).unwrap();
@@ -186,7 +204,7 @@ impl Harness {
     }
 
     pub fn send<C: Call>(&mut self, request: Request) -> Result<C::Output, Code> {
-        self.service.set_level(self.level);
+        self.inform();
         self.service.on_request(self.now, (), request).unwrap();
         self.settle();
         match self.answers.pop_front().unwrap() {

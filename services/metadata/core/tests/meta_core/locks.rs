@@ -1,7 +1,6 @@
 //! Object lock, with clocks that the test sets.
 
 use xsan_formats::error::Code;
-use xsan_formats::proto::Clocks;
 use xsan_meta_core::proto::amend::Change;
 use xsan_meta_core::proto::{
     Amend, BucketLock, CloseBucket, Configure, Delete, Deletion, ExpiryRule, ExpiryRules, Retention, Rule,
@@ -10,18 +9,13 @@ use xsan_meta_core::proto::{
 
 use crate::harness::{DAY_MS, Harness};
 
-fn set_clocks(harness: &mut Harness, unix_ms: u64) {
-    harness.service.on_clocks(harness.now, Clocks { reached_unix_ms: unix_ms, unpassed_unix_ms: unix_ms });
-}
-
 /// A bucket whose values are kept for ten days, with one value. The null version `old` is older than the lock.
 fn locked(is_compliance: bool) -> (Harness, Value) {
     let mut harness = Harness::new();
     harness.put("a", "old");
     let (versioning, lock) = (Some(Versioning::Enabled.into()), Some(BucketLock { days: 10, is_compliance }));
     harness.call(Configure { versioning, lock, ..Configure::default() }).unwrap();
-    let now = harness.now.unix_ms;
-    set_clocks(&mut harness, now);
+    harness.set_clocks(harness.now.unix_ms);
     let value = harness.put("a", "kept");
     (harness, value)
 }
@@ -76,6 +70,7 @@ fn only_the_clocks_of_the_voters_end_a_retention_also_for_expiry() {
     harness
         .call(Configure { rules: Some(ExpiryRules { rules: vec![rule] }), ..Configure::default() })
         .unwrap();
+    harness.set_clocks(start + 2 * DAY_MS);
     for years in 1..3 {
         harness.sweep_at(start + years * 365 * DAY_MS);
         assert_eq!(delete(&mut harness, value.id, false), Some(Code::ObjectLocked));
@@ -83,7 +78,7 @@ fn only_the_clocks_of_the_voters_end_a_retention_also_for_expiry() {
         harness.take_over();
     }
     assert_eq!(harness.versions(), ["a=marker", "a=kept"]);
-    set_clocks(&mut harness, start + 10 * DAY_MS);
+    harness.set_clocks(start + 10 * DAY_MS);
     harness.sweep_at(start + 1000 * DAY_MS);
-    assert_eq!(harness.versions(), ["a=marker"]);
+    assert_eq!(harness.versions(), [""; 0]);
 }

@@ -4,6 +4,7 @@
 
 mod buckets;
 mod check;
+mod clocks;
 mod expiry;
 mod files;
 mod harness;
