@@ -1,14 +1,15 @@
-"""Shared mappings whose pages cannot be written. sharing.rs runs it, with the variables of sharing.py."""
+"""Shared mappings on two hosts, and those whose pages cannot be written. sharing.rs runs it, with the variables of sharing.py."""
 
 import errno
 import fcntl
 import json
 import mmap
 import os
+import sqlite3
 import subprocess
 import time
 import unittest
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 A, B = (Path(path) for path in os.environ["MOUNTS"].split(":"))
@@ -30,6 +31,44 @@ class Mappings(unittest.TestCase):
             call(*arguments)
         self.assertEqual(errno.errorcode[caught.exception.errno], errno.errorcode[number])
 
+    def test_sqlite_in_wal_mode_works_on_one_host_at_a_time(self):
+        """Two hosts lost 30 of 60 committed rows, without an error. Each had its own pages of the index."""
+
+        def connect(mount):
+            return closing(sqlite3.connect(mount / "db", timeout=60, isolation_level=None))
+
+        def insert(database):
+            database.execute("insert into t values (randomblob(3000))")
+
+        with connect(A) as database:
+            self.assertEqual(database.execute("pragma journal_mode = wal").fetchone(), ("wal",))
+            database.execute("create table t (x)")
+        for turn, (first, second) in enumerate([(A, B), (B, A), (A, B)]):
+            with connect(first) as one, connect(first) as two:
+                for _ in range(3):
+                    insert(one)
+                    with connect(second) as other, self.assertRaisesRegex(sqlite3.OperationalError, "I/O error"):
+                        insert(other)
+                    insert(two)
+            with connect(second) as database:
+                found = [database.execute(query).fetchone()[0] for query in ["pragma integrity_check", "select count(*) from t"]]
+                self.assertEqual(found, ["ok", 6 * (turn + 1)])
+
+    def test_a_shared_mapping_waits_for_the_close_on_the_other_host(self):
+        (A / "turns").write_bytes(bytes(4096))
+        for turn, (first, second) in enumerate([(A, B), (B, A)] * 3):
+            with open(first / "turns", "r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+                self.assertEqual(mapping[0], turn)
+                mapping[0] += 1
+                for mode, protection in [("r+b", mmap.PROT_WRITE), ("rb", mmap.PROT_READ)]:
+                    with open(second / "turns", mode) as other:
+                        self.assert_errno(errno.ENODEV, mmap.mmap, other.fileno(), 0, mmap.MAP_SHARED, protection)
+                        mmap.mmap(other.fileno(), 0, mmap.MAP_PRIVATE).close()
+        with open(A / "turns", "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapping:
+            self.assertEqual(mapping[0], 6)
+        with open(A / "turns", "a+b") as file:
+            self.assert_errno(errno.ENODEV, mmap.mmap, file.fileno(), 0)
+
     def test_a_fenced_mapping_reaches_neither_the_file_nor_new_descriptors(self):
         (A / "f").write_bytes(b"0" * 4096)
         old = os.open(A / "f", os.O_RDWR)
@@ -38,11 +77,7 @@ class Mappings(unittest.TestCase):
         evict_the_holder()
         (B / "f").write_bytes(b"B" * 4096)
         new = os.open(A / "f", os.O_RDWR)
-        # Before Linux 6.6, the kernel refuses this.
-        other = None
-        with suppress(OSError):
-            other = mmap.mmap(new, 0)
-            self.assertEqual(other[:5], b"BBBBB")
+        self.assert_errno(errno.ENODEV, mmap.mmap, new, 0)
         # Without a page, this ends with SIGBUS.
         child = os.fork()
         if child == 0:
@@ -55,8 +90,8 @@ class Mappings(unittest.TestCase):
         self.assertNotEqual(os.waitpid(child, 0)[1], 0)
         self.assertEqual([(mount / "f").read_bytes()[:5] for mount in (A, B)], [b"BBBBB"] * 2)
 
-        for close in (mapping.close, lambda: os.close(old), other and other.close, lambda: os.close(new)):
-            with suppress(OSError, TypeError):
+        for close in (mapping.close, lambda: os.close(old), lambda: os.close(new)):
+            with suppress(OSError):
                 close()
         # The kernel releases a handle after its close has returned.
         deadline = time.monotonic() + 30

@@ -67,7 +67,7 @@ fn whole_trees_are_copied_saved_and_counted() {
 }
 
 #[test]
-fn mappings_pass_neither_a_fence_nor_a_quota() {
+fn mappings_pass_neither_another_host_nor_a_fence_nor_a_quota() {
     let (cluster, mounts) = start(2);
     run_python(&cluster, &mounts, "mappings.py");
     wait_output(&cluster, "events", "has lost writes to inode");

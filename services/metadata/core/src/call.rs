@@ -91,4 +91,7 @@ calls! {
     RenameOver -> Done(Done), true;
     ListLocks -> Locks(FileLocks), false;
     Evict -> Done(Done), false;
+    TakeMapping -> Inode(Inode), true;
+    KeepMapping -> Done(Done), false;
+    ReleaseMapping -> Done(Done), true;
 }

@@ -13,6 +13,7 @@ mod attributes;
 mod content;
 pub(crate) mod counting;
 mod locks;
+mod mapping;
 mod names;
 mod quotas;
 pub(crate) mod reclaim;
@@ -154,6 +155,8 @@ pub(crate) fn execute(
         }
         Asked::RenameOver(over) => tree.rename_over(over).map(done),
         Asked::ListLocks(list) => tree.list_locks(list.from_inode).map(Answer::Locks),
+        Asked::TakeMapping(take) => tree.take_mapping(take).map(Answer::Inode),
+        Asked::ReleaseMapping(release) => tree.release_mapping(release.inode).map(done),
         _ => return None,
     })
 }

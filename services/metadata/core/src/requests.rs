@@ -133,8 +133,11 @@ fn dispatch(
         Asked::Listen(listen) => {
             let confirmed = listen.confirmed.unwrap_or_default();
             let names = sessions.leases.on_listen(origin.session, request.appointment, confirmed);
-            return Ok(Answer::Recalls(Recalls { inodes: sessions.take_recalls(origin.session), names }));
+            let (inodes, mappings) =
+                (sessions.take_recalls(origin.session), sessions.take_asked_mappings(origin.session));
+            return Ok(Answer::Recalls(Recalls { inodes, names, mappings }));
         }
+        Asked::KeepMapping(keep) => sessions.on_mapping_kept(origin.session, keep.inode),
         Asked::CloseSession(_) => sessions.remove(txn, origin.session)?,
         // This is no `Stop`, which would undo the change.
         Asked::Evict(evict) if sessions.evict(txn, evict.session) => {
@@ -170,6 +173,8 @@ impl Asked {
             Self::OpenSession(_)
                 | Self::Beat(_)
                 | Self::Listen(_)
+                | Self::KeepMapping(_)
+                | Self::ReleaseMapping(_)
                 | Self::CloseSession(_)
                 | Self::Allocate(_)
                 | Self::Release(_)
@@ -193,6 +198,7 @@ impl Asked {
         match self {
             Self::TakeToken(_) | Self::SetInode(_) | Self::SetAttribute(_) => answer.is_refusal(Code::Busy),
             Self::SetLock(set) => set.waits && answer.is_refusal(Code::RangeLocked),
+            Self::TakeMapping(_) => answer.is_refusal(Code::RangeLocked),
             _ => matches!(answer, Answer::Recalls(recalls) if *recalls == Recalls::default()),
         }
     }

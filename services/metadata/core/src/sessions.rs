@@ -55,6 +55,10 @@ struct Session {
     suspects: BTreeSet<u64>,
     /// Files whose delegations it does not know to be wanted.
     recalls: BTreeSet<u64>,
+    /// Files whose right to map it does not know to be wanted.
+    asked_mappings: BTreeSet<u64>,
+    /// By inode: when it has last answered that it keeps that right.
+    kept_mappings: BTreeMap<u64, Duration>,
     /// By inode and owner: the locks that its programs wait for, each with the time of its last request.
     wanted: BTreeMap<(u64, u64), (Lock, Duration)>,
     is_evicted: bool,
@@ -91,6 +95,8 @@ pub struct Sessions {
     pub leases: Leases,
     /// Something has happened that parked requests may wait for.
     is_stirred: bool,
+    /// The arrival of the request that is being carried out. It may have been parked since.
+    arrived: Duration,
 }
 
 pub fn ended(session: u64) -> Refusal {
@@ -179,7 +185,7 @@ impl Sessions {
     pub fn hear(&mut self, id: u64, now: Duration) -> Result<u32, Refusal> {
         let session =
             self.all.get_mut(&id).filter(|session| session.stage == Stage::Live).ok_or_else(|| ended(id))?;
-        session.heard = session.heard.max(now);
+        (session.heard, self.arrived) = (session.heard.max(now), now);
         Ok(session.record.node)
     }
 
@@ -191,6 +197,7 @@ impl Sessions {
         (session.confirmed, session.pinned) = (beat.position, beat.pinned.iter().copied().collect());
         (session.open_files, session.locks) = (beat.open_files.clone(), beat.locks);
         session.wanted.retain(|_, (_, asked)| session.heard < *asked + WANTED_VALID);
+        session.kept_mappings.retain(|_, kept| session.heard < *kept + WANTED_VALID);
         let mut changed = Vec::new();
         for inode in std::mem::take(&mut session.suspects) {
             let Some(known) = beat.open_files.get(&inode) else { continue };
@@ -243,6 +250,24 @@ impl Sessions {
             .into_iter()
             .flatten()
             .collect()
+    }
+
+    /// Returns whether a session has kept its right to map a file since the present request arrived. Otherwise asks it.
+    pub fn ask_for_mapping(&mut self, id: u64, inode: u64) -> bool {
+        let Some(session) = self.all.get_mut(&id) else { return false };
+        let is_kept = session.kept_mappings.get(&inode) >= Some(&self.arrived);
+        self.is_stirred |= !is_kept && session.asked_mappings.insert(inode);
+        is_kept
+    }
+
+    pub fn take_asked_mappings(&mut self, id: u64) -> Vec<u64> {
+        let asked = self.all.get_mut(&id).map(|session| std::mem::take(&mut session.asked_mappings));
+        asked.into_iter().flatten().collect()
+    }
+
+    pub fn on_mapping_kept(&mut self, id: u64, inode: u64) {
+        self.all.get_mut(&id).expect("`hear` has found it").kept_mappings.insert(inode, self.arrived);
+        self.stir();
     }
 
     /// Records whether the owner of a lock waits for it now.

@@ -5,6 +5,7 @@
 //! - `open` is one open file, whose `state` has its extents in a `map`, and its unwritten data in `runs`.
 //! - `flush` writes that data to the volume and publishes it. `change` has the requests that need the delegation.
 //! - `room` decides whether a write may wait in memory, and `losses` reports those that were lost there.
+//! - `mapping` has the right to map a file for writing.
 
 mod cache;
 mod change;
@@ -12,6 +13,7 @@ mod flush;
 mod handle;
 mod losses;
 mod map;
+mod mapping;
 mod open;
 mod room;
 mod runs;
@@ -322,10 +324,12 @@ impl FileSystem {
     /// Like `open`. With a recent sighting, it succeeds even if the file has lost its last name since.
     pub async fn open_sighted(&self, inode: u64, sighting: Option<Sighting>) -> Result<File> {
         self.in_session(|session| async move {
-            let file = File::new(&session, inode, &self.on_change);
+            let mut file = File::new(&session, inode, &self.on_change);
             // All beats from now on name the file.
             let is_held = sighting.is_some_and(|sighting| session.still_has(sighting));
-            let stays = file.open.load(0).await?.links > 0 || is_held;
+            let Inode { links, mapper, .. } = file.open.load(0).await?;
+            let stays = links > 0 || is_held;
+            file.has_met_mapper = ![0, session.id].contains(&mapper);
             // The service may remove a file without a name at any time, unless it was open before.
             if !file.open.is_protected.fetch_or(stays, Ordering::Relaxed) && !stays {
                 return Err(Refusal::new(Code::FileStale, format!("inode {inode}")));
@@ -337,13 +341,18 @@ impl FileSystem {
 
     /// Creates a regular file and opens it.
     pub async fn create(&self, make: MakeName) -> Result<(File, Inode)> {
-        self.create_by(MakeName { takes_token: true, ..make }).await
+        self.create_by(self.with_rights(make)).await
+    }
+
+    fn with_rights(&self, make: MakeName) -> MakeName {
+        let takes_mapping = make.takes_mapping && self.gateway.link().level() >= FeatureLevel::SAFE_DEFAULTS;
+        MakeName { takes_token: true, takes_mapping, ..make }
     }
 
     /// Like `create`, but the file gets no name. It ends with its last handle, unless a `Link` names it before.
     pub async fn create_unnamed(&self, make: MakeName) -> Result<(File, Inode)> {
         self.require_upgrade().await?;
-        self.create_by(MakeUnnamed { file: Some(MakeName { takes_token: true, ..make }) }).await
+        self.create_by(MakeUnnamed { file: Some(self.with_rights(make)) }).await
     }
 
     async fn create_by(&self, make: impl Call<Output = Inode>) -> Result<(File, Inode)> {
@@ -360,6 +369,9 @@ impl FileSystem {
                     .files
                     .end_create(number, made.as_ref().ok().map(|(file, inode)| (&*file.open, inode)));
                 let (file, inode) = made?;
+                if inode.mapper == session.id {
+                    file.on_mapping_taken();
+                }
                 session.files.room.on_met(Need::Database);
                 file.open.is_protected.store(true, Ordering::Relaxed);
                 file.open.state().is_created = true;

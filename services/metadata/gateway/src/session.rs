@@ -20,7 +20,8 @@ use xsan_meta_core::Call;
 use xsan_meta_core::limits::BEAT_INTERVAL;
 use xsan_meta_core::proto::{Beat, BucketName, CloseSession, OpenSession, Refusal, Request, reply};
 use xsan_protocol::error::Code;
-use xsan_protocol::proto::StoreKind;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::proto::{ObjectStore, StoreKind};
 
 pub use extents::Reservation;
 
@@ -266,6 +267,13 @@ impl Session {
         if self.router.place.is_mount() {
             self.files.losses.add(&self.router, self.object_store, inode, reason);
         }
+    }
+
+    /// Whether its service gives out the right to map a file. The mappings of a snapshot cannot differ.
+    pub fn has_mapping_rights(&self) -> bool {
+        let link = &self.router.link;
+        link.level() >= FeatureLevel::SAFE_DEFAULTS
+            && !link.catalog().store(self.object_store).is_some_and(ObjectStore::is_snapshot)
     }
 
     pub fn check_alive(&self) -> Result<()> {

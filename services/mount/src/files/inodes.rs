@@ -67,7 +67,7 @@ struct Known {
 impl Known {
     const fn on_opened(&mut self, flags: i32) {
         self.handles += 1;
-        // A handle that appends can still be mapped, if it may read.
+        // A handle that appends can still have a private mapping, if it may read.
         self.has_pages |= flags & (libc::O_APPEND | libc::O_ACCMODE) != libc::O_APPEND | libc::O_WRONLY;
     }
 }

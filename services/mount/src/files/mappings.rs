@@ -1,9 +1,10 @@
 //! The handles that may have a shared mapping for writing. FUSE does not tell which ones do.
 //!
-//! All mappings of a file share its pages, and the kernel writes these back through any of their handles.
+//! All mappings of a file on one host share its pages, and the kernel writes these back through any of their handles.
+//! It refuses a shared mapping of a handle with direct I/O.
 //!
 //! Invariants
-//! - While such a handle of a fenced session is open, no page of its file is written back, and new handles bypass them.
+//! - While another session has such a handle, or a fenced session of this mount, new handles of its file get direct I/O.
 //! - After a page was lost, `close` fails for each such handle until an `fsync`. The kernel fails only the first one.
 
 use std::collections::BTreeMap;
@@ -11,11 +12,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use fuser::FileHandle;
-use xsan_meta_core::proto::Refusal;
 use xsan_meta_gateway::File;
 
 use super::convert::{Error, Result};
 use super::mounted::Mounted;
+
+/// Whether an open with these flags needs the right to map its file. One for appending gets direct I/O in any case.
+pub const fn may_write(flags: i32) -> bool {
+    flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_RDWR
+}
+
+/// Returns whether other hosts let a new handle use the kernel's pages.
+pub async fn claim(file: &File, flags: i32) -> Result<bool> {
+    let cannot_map = flags & libc::O_APPEND != 0 || flags & libc::O_ACCMODE == libc::O_WRONLY;
+    Ok(cannot_map || file.claim_mapping(may_write(flags)).await?)
+}
 
 struct Mappable {
     file: File,
@@ -44,9 +55,9 @@ impl Mappings {
         self.all().clear();
     }
 
-    /// Fails if a fenced program may change the pages of a file.
-    pub fn check_fence(&self, inode: u64) -> std::result::Result<(), Refusal> {
-        self.all().range((inode, 0)..=(inode, u64::MAX)).try_for_each(|(_, one)| one.file.check_session())
+    /// Whether a fenced program may change the pages of a file.
+    pub fn is_fenced(&self, inode: u64) -> bool {
+        self.all().range((inode, 0)..=(inode, u64::MAX)).any(|(_, one)| one.file.check_session().is_err())
     }
 
     /// Fails if a page was lost since the last `on_synced`.
@@ -66,11 +77,7 @@ impl Mounted {
     /// Writes pages that a mapping has changed.
     pub async fn write_back(&self, file: &File, offset: u64, data: Bytes) -> Result<()> {
         let (inode, mappings) = (file.inode(), &self.opened.mappings);
-        let write = async {
-            mappings.check_fence(inode)?;
-            file.write(Some(offset), data).await
-        };
-        let Err(refusal) = write.await else { return Ok(()) };
+        let Err(refusal) = file.write(Some(offset), data).await else { return Ok(()) };
         file.on_write_lost(&refusal);
         let error = Error::from(refusal);
         for (_, mappable) in mappings.all().range_mut((inode, 0)..=(inode, u64::MAX)) {

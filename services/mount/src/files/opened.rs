@@ -13,7 +13,7 @@ use xsan_meta_gateway::File;
 
 use super::convert::{Error, Result, with_limit};
 use super::inodes::ALL_PAGES;
-use super::mappings::Mappings;
+use super::mappings::{self, Mappings};
 use super::mounted::Mounted;
 use super::snapshots;
 use crate::signals::{self, Signals};
@@ -27,7 +27,7 @@ const CAPABILITY: &[u8] = b"security.capability";
 #[derive(Clone)]
 pub struct Handle {
     pub file: File,
-    /// It bypasses the kernel's pages, for `O_APPEND`, or because a fenced program may change them.
+    /// It bypasses the kernel's pages, for `O_APPEND`, or because another host or a fenced program may map its file.
     is_direct: bool,
     /// It lies in `.snap`, so the kernel knows it by another number, and it never changes.
     is_frozen: bool,
@@ -47,11 +47,14 @@ impl Opened {
         self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn add(&self, number: u64, file: File, flags: i32) -> (FileHandle, FopenFlags) {
+    pub fn add(&self, number: u64, file: File, flags: i32, may_map: bool) -> (FileHandle, FopenFlags) {
         let (is_frozen, (handles, last)) = (snapshots::owns(number), &mut *self.lock());
-        let is_direct = flags & libc::O_APPEND != 0 || self.mappings.check_fence(number).is_err();
+        let is_direct = flags & libc::O_APPEND != 0
+            || !may_map
+            || self.mappings.is_fenced(number)
+            || file.check_session().is_err();
         *last += 1;
-        if flags & libc::O_ACCMODE == libc::O_RDWR && !is_frozen {
+        if mappings::may_write(flags) && !is_direct && !is_frozen {
             self.mappings.add(FileHandle(*last), &file);
         }
         handles.insert(*last, Handle { file, is_direct, is_frozen, failed: None });
@@ -174,7 +177,9 @@ impl Mounted {
     pub async fn close(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let file = self.opened.file(handle)?;
         let finished = file.finish().await;
-        finished.and(file.unlock_all(owner).await)?;
+        let unlocked = file.unlock_all(owner).await;
+        file.on_closing();
+        finished.and(unlocked)?;
         self.opened.mappings.check_pages(handle, &file)
     }
 
@@ -189,6 +194,7 @@ impl Mounted {
     /// The kernel does not wait for this. The returned future must be polled to its end.
     pub fn release(self: &Arc<Self>, number: FileHandle) -> impl Future<Output = ()> + use<> {
         let (this, handle) = (Arc::clone(self), self.opened.lock().0.remove(&number.0));
+        handle.iter().for_each(|handle| handle.file.on_closing());
         let owners = handle.as_ref().map(|handle| handle.file.lock_owners()).unwrap_or_default();
         let entry =
             handle.as_ref().filter(|_| !owners.is_empty()).map(|handle| (handle.file.inode(), number.0));

@@ -16,6 +16,7 @@ use xsan_meta_gateway::{File, Found};
 use xsan_protocol::error::Code;
 
 use super::convert::{Error, Result};
+use super::mappings;
 use super::mounted::{Mounted, caller_has_group};
 use super::places::Entry;
 use super::snapshots::{self, Ids, Path};
@@ -144,18 +145,29 @@ impl Mounted {
         Ok(self.files.open_sighted(inode, self.inodes.sighting(inode)).await?)
     }
 
-    /// Returns the file, and whether it is new.
-    pub async fn create(&self, make: &MakeName, flags: i32) -> Result<(File, Inode, bool)> {
+    /// Opens a file for a program. Returns whether it may have a shared mapping.
+    pub async fn open_with(&self, inode: u64, flags: i32) -> Result<(File, bool)> {
+        let file = self.open(inode).await?;
+        let may_map = mappings::claim(&file, flags).await?;
+        Ok((file, may_map))
+    }
+
+    /// Returns the file, whether it may have a shared mapping, and whether it is new.
+    pub async fn create(&self, make: &MakeName, flags: i32) -> Result<(File, Inode, bool, bool)> {
         snapshots::refuse_change(make.directory)?;
+        let make = &MakeName { takes_mapping: mappings::may_write(flags), ..make.clone() };
         loop {
             match self.files.create(make.clone()).await.map_err(about_names) {
                 // Another host was faster.
                 Err(Error(libc::EEXIST)) if flags & libc::O_EXCL == 0 => {}
-                result => return result.map(|(file, inode)| (file, inode, true)),
+                result => return result.map(|(file, inode)| (file, inode, true, true)),
             }
             match self.open_instead(make, flags).await {
                 Err(Error(libc::ENOENT | libc::ESTALE)) => {}
-                Ok(Some((file, inode))) => return Ok((file, inode, false)),
+                Ok(Some((file, inode))) => {
+                    let may_map = mappings::claim(&file, flags).await?;
+                    return Ok((file, inode, may_map, false));
+                }
                 // The kernel looks the name up again, and decides itself.
                 Ok(None) => return Err(Error(libc::ESTALE)),
                 Err(error) => return Err(error),
@@ -180,8 +192,9 @@ impl Mounted {
     }
 
     /// Creates a file for `O_TMPFILE`.
-    pub async fn create_unnamed(&self, make: MakeName) -> Result<(File, Inode)> {
+    pub async fn create_unnamed(&self, make: MakeName, flags: i32) -> Result<(File, Inode)> {
         snapshots::refuse_change(make.directory)?;
+        let make = MakeName { takes_mapping: mappings::may_write(flags), ..make };
         self.files.create_unnamed(make).await.map_err(about_names)
     }
 

@@ -164,10 +164,7 @@ impl Filesystem for Requests {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         use InitFlags as Flags;
         kernel::widen(config);
-        // Without the last, a file that is open for appending cannot be mapped.
-        for flag in [Flags::FUSE_EXPORT_SUPPORT, Flags::FUSE_DIRECT_IO_ALLOW_MMAP] {
-            let _ = config.add_capabilities(flag);
-        }
+        let _ = config.add_capabilities(Flags::FUSE_EXPORT_SUPPORT);
         let needed =
             Flags::FUSE_POSIX_LOCKS | Flags::FUSE_FLOCK_LOCKS | Flags::FUSE_POSIX_ACL | Flags::FUSE_DONT_MASK;
         config.add_capabilities(needed).map_err(|_| io::ErrorKind::Unsupported.into())
@@ -375,14 +372,17 @@ impl Filesystem for Requests {
         let inode = self.inode(ino);
         if snapshots::owns(inode) {
             answer!(self, request, reply, |mounted| mounted.snapshots.open(inode, flags.0).await?, |file| {
-                let (handle, flags) = mounted.opened.add(inode, file, flags.0);
+                let (handle, flags) = mounted.opened.add(inode, file, flags.0, true);
                 reply.opened(handle, flags);
             });
             return;
         }
-        answer!(self, request, reply, |mounted| mounted.open(inode).await?, |file| {
+        answer!(self, request, reply, |mounted| mounted.open_with(inode, flags.0).await?, |(
+            file,
+            may_map,
+        )| {
             mounted.inodes.refresh(&file, Some(flags.0)).await;
-            let (handle, flags) = mounted.opened.add(inode, file, flags.0);
+            let (handle, flags) = mounted.opened.add(inode, file, flags.0, may_map);
             reply.opened(handle, flags);
         });
     }
@@ -404,6 +404,7 @@ impl Filesystem for Requests {
         answer!(self, request, reply, |mounted| mounted.create(&make, flags).await?, |(
             file,
             inode,
+            may_map,
             is_new,
         )| {
             let view = &mounted.view;
@@ -413,7 +414,7 @@ impl Filesystem for Requests {
             } else {
                 mounted.inodes.refresh(&file, Some(flags)).await;
             }
-            let (handle, flags) = mounted.opened.add(inode.id, file, flags);
+            let (handle, flags) = mounted.opened.add(inode.id, file, flags, may_map);
             // The answer has one time for the name and the attributes.
             reply.created(&NAME_VALID, &view.attributes(&inode), view.generation(inode.id), handle, flags);
         });
@@ -432,12 +433,15 @@ impl Filesystem for Requests {
         reply: ReplyCreate,
     ) {
         let make = self.new_name(owner, parent, OsStr::new(""), (FileType::RegularFile, mode), umask);
-        answer!(self, request, reply, |mounted| mounted.create_unnamed(make).await?, |(file, inode)| {
+        answer!(self, request, reply, |mounted| mounted.create_unnamed(make, flags).await?, |(
+            file,
+            inode,
+        )| {
             // The kernel takes one link away itself.
             let (view, inode) = (&mounted.view, Inode { links: 1, ..inode });
             mounted.inodes.on_shown(&inode, 1);
             mounted.inodes.on_created(&file, flags);
-            let (handle, flags) = mounted.opened.add(inode.id, file, flags);
+            let (handle, flags) = mounted.opened.add(inode.id, file, flags, true);
             reply.created(
                 &view.attributes_valid,
                 &view.attributes(&inode),

@@ -37,8 +37,9 @@ fn check_sessions(walk: &mut Walk, sessions: &Sessions) -> Result<(), Fault> {
 
 fn check_delegations(walk: &mut Walk) -> Result<(), Fault> {
     let next = walk.txn.position();
-    scan(walk.txn, INODES, |_, Inode { id, writer, version, cut, token_taken, .. }| {
+    scan(walk.txn, INODES, |_, Inode { id, writer, mapper, version, cut, token_taken, .. }| {
         walk.expect(position_of(writer) < next, format_args!("inode {id}: its writer was never a session"));
+        walk.expect(position_of(mapper) < next, format_args!("inode {id}: its mapper was never a session"));
         walk.expect(cut <= version, format_args!("inode {id}: its last cut is newer than its content"));
         walk.expect(version.max(token_taken) < next, format_args!("inode {id}: it names a future position"));
         Ok(())

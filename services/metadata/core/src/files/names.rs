@@ -154,6 +154,7 @@ impl Tree<'_, '_> {
             quota: directory.quota,
             version: self.txn.position(),
             writer: if make.takes_token { self.session } else { 0 },
+            mapper: if make.takes_mapping { self.session } else { 0 },
             ..Inode::default()
         };
         if kind == DIRECTORY {

@@ -9,8 +9,8 @@ use xsan_meta_core::limits::{PAGE, PARKED_MAX, PUBLISH_EXTENTS_MAX, SESSION_SILE
 use xsan_meta_core::proto::lock::Kind;
 use xsan_meta_core::proto::reply::Body;
 use xsan_meta_core::proto::{
-    Beat, Cut, FileExtent, GetContent, Inode, LateChange, Listen, Lock, OpenSession, Publish, ReleaseTokens,
-    SetInode, SetLock, SetQuota, TakeToken, TestLock, Time,
+    Beat, Cut, FileExtent, GetContent, Inode, KeepMapping, LateChange, Listen, Lock, OpenSession, Publish,
+    ReleaseMapping, ReleaseTokens, SetInode, SetLock, SetQuota, TakeMapping, TakeToken, TestLock, Time,
 };
 
 use crate::harness::Harness;
@@ -200,4 +200,38 @@ fn the_extents_of_a_refused_write_stay_with_its_session() {
     assert_eq!(harness.write(inode, (0..4u32).map(u64::from)), Err(Code::QuotaExceeded));
     assert_eq!((harness.inode(inode).unwrap().size_bytes, harness.used(ROOT).0), (0, 0));
     assert_eq!(harness.take_dirty(), 0);
+}
+
+#[test]
+fn one_session_at_a_time_may_map_a_file() {
+    let (mut harness, inode, other) = two_clients();
+    let (own, take) = (harness.session, TakeMapping { inode, only_asks: false });
+    let mapper = |answer| match answer {
+        Some(Body::Inode(inode)) => Ok(inode.mapper),
+        Some(Body::Refusal(refusal)) => Err(refusal.reason()),
+        answer => panic!("{answer:?}"),
+    };
+    assert_eq!(harness.call(take).unwrap().mapper, own);
+    harness.take_over();
+    harness.through(other, |harness| harness.park(take));
+    assert_eq!(harness.call(Listen::default()).unwrap().mappings, [inode]);
+    harness.call(KeepMapping { inode }).unwrap();
+    assert_eq!(mapper(harness.answers.pop_front()), Ok(own));
+
+    // That answer does not hold for a later request, and a silent holder keeps its right.
+    harness.idle(SECOND);
+    harness.through(other, |harness| harness.park(take));
+    harness.idle(PARKED_MAX);
+    assert_eq!(mapper(harness.answers.pop_front()), Err(Code::RangeLocked));
+
+    harness.through(other, |harness| harness.park(take));
+    harness.call(ReleaseMapping { inode }).unwrap();
+    assert_eq!(mapper(harness.answers.pop_front()), Ok(other));
+
+    for _ in 0..=SESSION_SILENT_MAX.as_secs() {
+        harness.call(Beat::default()).unwrap();
+        harness.idle(SECOND);
+    }
+    assert_eq!(harness.fenced, [other]);
+    assert_eq!(harness.call(TakeMapping { only_asks: true, ..take }).unwrap().mapper, 0);
 }

@@ -23,6 +23,8 @@ use crate::session::Session;
 pub struct File {
     pub(super) open: Arc<Open>,
     handle: Arc<Handle>,
+    /// Another session has had the right to map it at this open. That session may have ended.
+    pub(super) has_met_mapper: bool,
 }
 
 struct Handle {
@@ -49,7 +51,8 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         let (file, number, owners) = (Arc::clone(&self.open), self.number, self.owners());
-        if owners.is_empty() && file.session.files.leave(file.inode) {
+        let maps = file.mapping.is_used_by(number);
+        if owners.is_empty() && !maps && file.session.files.leave(file.inode) {
             return;
         }
         // Without a runtime the process ends, and so does its session.
@@ -58,6 +61,9 @@ impl Drop for Handle {
             for owner in owners {
                 // Only the end of the session makes it fail, and that ends the locks too.
                 let _ = set_lock(&file, number, whole_unlock(owner), false).await;
+            }
+            if maps {
+                file.release_mapping(number).await;
             }
             while !file.session.files.leave(file.inode) {
                 file.give_up().await;
@@ -97,7 +103,7 @@ impl File {
         let reported = AtomicU64::new(open.state().failure.0);
         let handle =
             Handle { open: Arc::clone(&open), number, reported, has_written: AtomicBool::new(false) };
-        Self { open, handle: Arc::new(handle) }
+        Self { open, handle: Arc::new(handle), has_met_mapper: false }
     }
 
     /// The number of its inode.
@@ -113,6 +119,25 @@ impl File {
     /// Fails once that session has ended.
     pub fn check_session(&self) -> Result<()> {
         self.open.session.check_alive()
+    }
+
+    /// Returns whether no other session may map the file for writing. With `writes`, none may until this handle ends.
+    pub async fn claim_mapping(&self, writes: bool) -> Result<bool> {
+        let handle = writes.then_some(self.handle.number);
+        if !self.open.session.has_mapping_rights() || !writes && !self.has_met_mapper {
+            return Ok(true);
+        }
+        self.run(async move |this| this.open.take_mapping(handle).await).await
+    }
+
+    /// Its creation has brought the right to map it. The kernel lets no other call find the name until then.
+    pub(super) fn on_mapping_taken(&self) {
+        self.open.mapping.add(self.handle.number);
+    }
+
+    /// A descriptor or a mapping of this handle ends, and it may be the last one.
+    pub fn on_closing(&self) {
+        self.open.mapping.on_closing(self.handle.number);
     }
 
     /// Tells the operator of a failed write whose program has got no error, such as one to a mapping.

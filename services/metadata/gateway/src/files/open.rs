@@ -16,6 +16,7 @@ use xsan_protocol::mutation::Mutation;
 
 use super::OnChange;
 use super::map::Piece;
+use super::mapping::Mapping;
 use super::runs::overlay;
 use super::state::State;
 use crate::session::Session;
@@ -28,6 +29,7 @@ pub struct Open {
     /// It still had a name when it was opened. So the service keeps it until it is closed.
     pub is_protected: AtomicBool,
     state: Mutex<State>,
+    pub mapping: Mapping,
     /// Held by each change of the content, and while the delegation comes or goes. It is taken before `flushing`.
     pub writing: tokio::sync::Mutex<()>,
     /// Held while writes go to the volume or to the service.
@@ -77,6 +79,7 @@ impl Open {
             on_change,
             is_protected: AtomicBool::new(false),
             state,
+            mapping: Mapping::default(),
             writing: Default::default(),
             flushing: Default::default(),
         }

@@ -191,6 +191,9 @@ async fn tend(session: Arc<Session>) {
                     for file in recalls.inodes.into_iter().filter_map(|inode| table.get(inode)) {
                         tokio::spawn(async move { file.give_up().await });
                     }
+                    for file in recalls.mappings.into_iter().filter_map(|inode| table.get(inode)) {
+                        tokio::spawn(async move { file.on_mapping_wanted().await });
+                    }
                 }
                 Err(_) => sleep(BEAT_INTERVAL).await,
             }
