@@ -248,7 +248,7 @@ fn stores_and_object_locks_are_bounded_and_a_tenant_sees_no_paths_of_disks() -> 
 
     // Regression: a tenant could lock objects for a hundred years.
     cluster.run("quota set red- --lock-days 30")?;
-    let key = cluster.cli_json(&["key", "create", "red-key"])?;
+    let key = cluster.cli_json(&["key", "create", "red-key", "--buckets", "red-*"])?;
     let send =
         |path: &str, more: &[&str]| s3(&cluster, 0, &key, path, &[&["--insecure", "-XPUT"], more].concat());
     wait_for("S3", || send("red-vault", &["-H", "x-amz-bucket-object-lock-enabled: true"]))?;

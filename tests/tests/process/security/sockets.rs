@@ -80,7 +80,11 @@ pub struct S3Key(String);
 
 impl S3Key {
     pub fn of(cluster: &Cluster, user: &str, buckets: &str) -> Self {
-        let key = ask_as(cluster, user, &format!("--json key create {user}-key --buckets {buckets}"));
+        let key = ask_as(
+            cluster,
+            user,
+            &format!("--json key create {user}-key --buckets {buckets} --with-tenants"),
+        );
         let key: Value = serde_json::from_str(&key).unwrap();
         let field = |name: &str| key[name].as_str().unwrap();
         Self(format!("{}:{}", field("access_key"), field("secret_key")))
