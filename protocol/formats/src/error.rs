@@ -83,13 +83,17 @@ errors! {
     23  SeveralDisks        Never   "the archive contains several disks" "import each into a volume of its own, with --member NAME";
     24  RepositoryUnusable  Never   "the repository of backups cannot be read or written" "check its address, its permissions and its free space; S3 needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and --endpoint or AWS_ENDPOINT_URL";
     25  BackupDamaged       Never   "a file of a backup is damaged or missing" "xsan-cli backup verify lists the points that can be restored; make a new one with xsan-cli backup create --full";
-    26  RepositoryMissing   Never   "the place of a repository is empty, but earlier backups went to a repository" "mount the backup disk, or correct --repository; to begin a new repository there, add --new-repository once";
+    26  RepositoryMissing   Never   "the place has no repository of backups" "mount the backup disk, or correct --repository; to begin a new repository there, add --new-repository once";
     27  RepositoryUnknown   Never   "the repository is none of those that have the earlier backups" "mount the right disk, or correct --repository; to use this one too, add --new-repository once";
     28  VersionsKept        Never   "the bucket keeps the versions of deleted files, so they still use space" "allow the key s3:ListBucketVersions and s3:DeleteObjectVersion, or wait until Object Lock ends; the next backup that deletes a point tries again";
     29  PointPartial        Never   "a backup has saved only some of its volumes" "remove the cause that xsan-cli backup create has reported, and repeat that command; xsan-cli backup list shows the points that have all volumes";
     30  SourceUnreadable    Never   "objects of the other S3 server cannot be read" "check its address, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; then repeat the command, which skips the objects that it has copied";
     31  PassphraseNeeded    Never   "the points are encrypted, and the passphrase is missing or is another one" "name the file with their passphrase in --key-file; only a new backup can go on without it, by --full";
     32  PointNeeded         Never   "later points build on the point, or a restore reads it" "delete the later points too with --with-later, or wait for the restore";
+    33  DiskNotMounted      Never   "the place of a backup is below a mount point that is not mounted" "mount that disk; if it is gone for good, remove it from /etc/fstab or delete its mount unit";
+    34  BackupUnencrypted   Never   "the source is encrypted, and its backup would not be" "give a passphrase with --key-file; to store the data unencrypted, give --allow-unencrypted";
+    35  DiskIncomplete      Never   "the file of a pool is an overlay, and the other files of its disk cannot come along" "follow the message; to take only the bytes of this file, give --alone";
+    36  ImageAmbiguous      Never   "the file may be a raw disk or an image, and its name does not say which" "give --format raw to copy its bytes, or --detect to unpack and convert it as its content suggests";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";
