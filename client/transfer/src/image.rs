@@ -12,6 +12,7 @@ mod import;
 mod manifest;
 mod options;
 mod qemu;
+mod raw;
 mod scratch;
 mod server;
 mod sniff;

@@ -118,9 +118,11 @@ fn of_image(error: &ImageError) -> &'static str {
         ImageError::Damaged { .. } => {
             "copy the image again from its origin, or repair it with qemu-img check -r all"
         }
-        ImageError::CutOff { .. } | ImageError::Corrupt { .. } => "copy the file again from its origin",
+        ImageError::CutOff { .. } | ImageError::RawCutOff { .. } | ImageError::Corrupt { .. } => {
+            "copy the file again from its origin; if it is a whole raw disk, give --format raw"
+        }
         ImageError::Packed { .. } => {
-            "unpack it first, or pass a download through a pipe: curl -fL URL | xsan-cli volume import NAME -"
+            "unpack it first, or pass a download through a pipe: curl -fL URL | xsan-cli volume import NAME - --detect"
         }
         ImageError::ArchiveUnsupported { .. } => "unpack the archive with tar or unzip, and import the disk",
         ImageError::Encrypted { with: ZIP_PASSWORD, .. } => {

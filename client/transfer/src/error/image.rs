@@ -25,6 +25,10 @@ pub enum ImageError {
     External { image: String, other: String },
     #[error("{image}: the image is incomplete: {why}")]
     CutOff { image: String, why: String },
+    #[error("{image}: the raw disk is incomplete: {why}")]
+    RawCutOff { image: String, why: String },
+    #[error("{image} looks like {looks}, but may be a raw disk with such content")]
+    Ambiguous { image: String, looks: String },
     /// A decoder has refused a compressed file or an archive.
     #[error("{image}: the file is damaged or incomplete: {source}")]
     Corrupt { image: String, source: io::Error },
@@ -113,12 +117,14 @@ impl ImageError {
             Self::Empty { .. }
             | Self::Damaged { .. }
             | Self::CutOff { .. }
+            | Self::RawCutOff { .. }
             | Self::Corrupt { .. }
             | Self::BackingLoop { .. }
             | Self::BytesBehindChanges { .. } => Code::FileInvalid,
             Self::NotADisk { .. } | Self::Packed { .. } | Self::NoMember { wanted: None, .. } => {
                 Code::NotADisk
             }
+            Self::Ambiguous { .. } => Code::ImageAmbiguous,
             Self::NoMember { .. } => Code::NotFound,
             Self::ArchiveUnsupported { .. } => Code::Unsupported,
             Self::Encrypted { .. } => Code::ImageEncrypted,
@@ -150,6 +156,8 @@ impl ImageError {
             | Self::Damaged { image: file, .. }
             | Self::Empty { image: file }
             | Self::CutOff { image: file, .. }
+            | Self::RawCutOff { image: file, .. }
+            | Self::Ambiguous { image: file, .. }
             | Self::Corrupt { image: file, .. }
             | Self::NotADisk { image: file, .. }
             | Self::ArchiveUnsupported { image: file, .. }

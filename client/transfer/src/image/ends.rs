@@ -69,11 +69,11 @@ impl<'a> Measured<'a> {
     }
 }
 
-fn big(bytes: &[u8]) -> u64 {
+pub fn big(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-fn little(bytes: &[u8]) -> u64 {
+pub fn little(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 

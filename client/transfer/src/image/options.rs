@@ -12,8 +12,10 @@ pub struct ImportOptions {
     pub name: String,
     /// The name of the disk in an archive that has several.
     pub member: Option<String>,
-    /// `None`: the content decides. Name it for raw images from others, whose content can look like any format.
+    /// `None`: the content decides, if the name of the file confirms it.
     pub format: Option<ImageFormat>,
+    /// Let the content decide alone. A raw disk that begins like an image or an archive then gives other bytes.
+    pub detect: bool,
     /// Accept images that take data from other files. An image from others could name any file of this host.
     pub allow_external_files: bool,
     /// Replace the data of a volume.
@@ -35,6 +37,7 @@ impl ImportOptions {
             name: name.into(),
             member: None,
             format: None,
+            detect: false,
             allow_external_files: false,
             overwrite: false,
             erase_first: false,
@@ -42,5 +45,10 @@ impl ImportOptions {
             temporary_directory: scratch::DIRECTORY.into(),
             http: HttpSettings::default(),
         }
+    }
+
+    /// Whether the user has left open that the input may be a raw disk, or something else.
+    pub(super) const fn is_undecided(&self) -> bool {
+        self.format.is_none() && !self.detect
     }
 }

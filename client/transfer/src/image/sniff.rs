@@ -1,6 +1,8 @@
 //! Recognises the kind of a file by its first bytes, and by its name.
 //!
 //! A raw disk has no signature, so it is what remains. Signatures have at least 3 bytes and a fixed place.
+//!
+//! Invariant: a guest can write any signature to its disk. So a signature counts only if the name or the user confirms it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,6 +135,32 @@ fn text(head: &[u8]) -> Option<Kind> {
     })
 }
 
+/// Whether the name of a file confirms the signature at its start. A member of an archive has `is_member`.
+pub fn is_confirmed(kind: Kind, name: &str, is_member: bool) -> bool {
+    match kind {
+        Kind::Image(_) => promised(name).is_some() || is_member && is_disk_of_vagrant(name),
+        Kind::Compressed(_) | Kind::Tar | Kind::Zip => is_named_packed(name),
+        Kind::Encrypted(_) | Kind::Other(_) | Kind::Raw => true,
+    }
+}
+
+/// A box for libvirt has its qcow2 images as `box.img`, or as `box_0.img` and so on.
+fn is_disk_of_vagrant(member: &str) -> bool {
+    let number = member.strip_prefix("box").and_then(|rest| rest.strip_suffix(".img"));
+    number.is_some_and(|number| number.bytes().all(|byte| byte == b'_' || byte.is_ascii_digit()))
+}
+
+/// The refusal of a file whose signature nothing confirms.
+pub fn ambiguous(image: &str, kind: Kind) -> ImageError {
+    let looks = match kind {
+        Kind::Image("vpc") => "a VHD image".to_owned(),
+        Kind::Image(format) => format!("a {format} image"),
+        Kind::Compressed(compression) => format!("a file of {}", compression.name()),
+        _ => "an archive".to_owned(),
+    };
+    ImageError::Ambiguous { image: image.to_owned(), looks }
+}
+
 /// Returns the format of a file that is not unpacked any further, as qemu-img names it.
 ///
 /// `image` names the file in errors. `given` is the format that the user has named.
@@ -200,11 +228,14 @@ fn promises_packing(name: &str) -> bool {
 
 /// Whether a file is to be unpacked. With `--format raw`, its content alone does not decide: a guest can write any.
 pub fn is_packed(name: &str, head: &[u8], given: Option<ImageFormat>) -> bool {
-    let is_named = [COMPRESSED_ENDINGS, COMPRESSED_TAR_ENDINGS, ARCHIVE_ENDINGS]
-        .iter()
-        .any(|endings| has_ending(name, endings));
     matches!(kind(head), Kind::Compressed(_) | Kind::Tar | Kind::Zip)
-        && (is_named || given != Some(ImageFormat::Raw))
+        && (is_named_packed(name) || given != Some(ImageFormat::Raw))
+}
+
+fn is_named_packed(name: &str) -> bool {
+    [COMPRESSED_ENDINGS, COMPRESSED_TAR_ENDINGS, ARCHIVE_ENDINGS]
+        .iter()
+        .any(|endings| has_ending(name, endings))
 }
 
 /// The name that a compressed file has once it is unpacked.
@@ -285,6 +316,16 @@ mod tests {
         for name in ["-", "a.raw", "a.gz.img", "debian-12.04", "a.r1", "a.zip/disk", "quiz"] {
             assert_eq!(format("a", name, &[7; 512], None).ok(), Some("raw"), "{name}");
         }
+    }
+
+    #[test]
+    fn the_name_of_a_raw_export_confirms_no_signature() {
+        let kinds = [Kind::Image("qcow2"), Kind::Tar, Kind::Zip, Kind::Compressed(Compression::Xz)];
+        for name in ["vm.raw", "vm.img", "box.img", "-", "vm"] {
+            assert!(kinds.iter().all(|kind| !is_confirmed(*kind, name, false)), "{name}");
+        }
+        assert!(is_confirmed(kinds[0], "vm.qcow2", false) && is_confirmed(kinds[0], "box_1.img", true));
+        assert!(is_confirmed(Kind::Tar, "vm.ova", false) && !is_confirmed(kinds[0], "vm.img", true));
     }
 
     #[test]

@@ -12,9 +12,9 @@ use std::os::unix::fs::{FileExt, FileTypeExt};
 use super::options::ImportOptions;
 use super::qemu::{Image, Info, is_url};
 use super::scratch::Scratch;
-use super::sniff::{self, Found, HEAD_BYTES};
+use super::sniff::{self, Found, HEAD_BYTES, Kind};
 use super::unpack::{self, Piece, Pieces, Request};
-use super::{ends, header, tail, url};
+use super::{ends, header, raw, tail, url};
 use crate::error::image::ImageError;
 use crate::location::Location;
 use crate::monitor::{Meter, Monitor};
@@ -84,11 +84,17 @@ async fn find(
         return Err(ImageError::NoArchive { image: shown });
     }
     let mut format = sniff::format(&shown, name, &head, options.format)?;
-    if let Some(file) = local.as_ref().filter(|_| format == "raw" && options.format.is_none()) {
+    if options.is_undecided() && !sniff::is_confirmed(sniff::kind(&head), name, false) {
+        return Err(sniff::ambiguous(&shown, sniff::kind(&head)));
+    }
+    let is_guessed = format == "raw" && options.format.is_none();
+    if let Some(file) = local.as_ref().filter(|_| is_guessed) {
         let (last, length) = tail::read(file).map_err(unreadable)?;
         tail::check_no_zip(&last, &shown)?;
-        if tail::is_fixed_vhd(&last, length) {
-            format = "vpc";
+        match tail::is_fixed_vhd(&last, length) {
+            true if options.detect => format = "vpc",
+            true => return Err(sniff::ambiguous(&shown, Kind::Image("vpc"))),
+            false => raw::check_length(&head, length, &shown)?,
         }
     }
     header::check(format, &head, &shown)?;
@@ -97,6 +103,9 @@ async fn find(
         None => url::check(monitor, &options.http, &image, format).await?,
     }
     let info = image.info(Some(format)).await?;
+    if is_guessed && local.is_none() {
+        raw::check_length(&head, info.size_bytes, &shown)?;
+    }
     match &info.other_file {
         Some(other) if !options.allow_external_files => {
             return Err(ImageError::External { image: shown, other: other.clone() });
@@ -116,6 +125,7 @@ async fn stream(
     let request = Request {
         image: image.clone(),
         format: options.format,
+        is_undecided: options.is_undecided(),
         member: options.member.clone(),
         scratch: scratch.clone(),
     };

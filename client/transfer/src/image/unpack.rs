@@ -11,14 +11,15 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::sync::atomic::Ordering;
 
 use tokio::sync::mpsc;
+use xsan_protocol::units::SECTOR_SIZE;
 use zip::result::ZipError;
 
-use super::ImageFormat;
 use super::manifest::{Checksums, is_manifest};
 use super::scratch::Scratch;
 use super::sniff::{self, Found, HEAD_BYTES, Kind};
 use super::sparse::Expanded;
 use super::tail::{self, TAIL_BYTES, VHD_FOOTER_BYTES};
+use super::{ImageFormat, raw};
 use crate::compressed::{Input, peek};
 use crate::error::image::{ImageError, ZIP_PASSWORD};
 
@@ -57,6 +58,8 @@ impl Pieces {
 pub struct Request {
     pub image: String,
     pub format: Option<ImageFormat>,
+    /// A signature needs a name that confirms it.
+    pub is_undecided: bool,
     pub member: Option<String>,
     pub scratch: Scratch,
 }
@@ -95,6 +98,7 @@ impl Unpacker {
             && sniff::kind(&head) == Kind::Zip
             && sniff::is_packed(&name, &head, self.request.format)
         {
+            self.check_archive(Kind::Zip, &name)?;
             self.read_zip(&file, &name)?;
         } else {
             self.read(input, &name, None)?;
@@ -113,22 +117,48 @@ impl Unpacker {
         ImageError::unreadable(&self.request.image, error)
     }
 
+    fn is_doubtful(&self, kind: Kind, name: &str, member: Option<&str>) -> bool {
+        self.request.is_undecided && !sniff::is_confirmed(kind, name, member.is_some())
+    }
+
+    /// A user who names a member means an archive.
+    fn check_archive(&self, kind: Kind, name: &str) -> Result<(), ImageError> {
+        if self.request.member.is_none() && self.is_doubtful(kind, name, None) {
+            return Err(sniff::ambiguous(&self.request.image, kind));
+        }
+        Ok(())
+    }
+
     /// Reads the input itself, or one `member` of an archive. `name` lacks the endings of the removed layers.
     fn read(&mut self, input: Input<'_>, name: &str, member: Option<&str>) -> Result<(), ImageError> {
         let (head, mut input) = peek(input, HEAD_BYTES).map_err(|error| self.unreadable(error))?;
         let is_packed = sniff::is_packed(name, &head, self.request.format) && self.packing.len() < DEPTH_MAX;
         let may_be_archive = is_packed && (member.is_none() || sniff::is_appliance(name));
         match sniff::kind(&head) {
-            Kind::Compressed(compression) if is_packed => {
+            kind @ Kind::Compressed(compression) if is_packed => {
                 self.packing.push(compression.name());
-                let decoder = compression.decoder(input).map_err(|error| self.unreadable(error))?;
-                self.read(decoder, &sniff::unpacked_name(name), member)?;
+                let (mut packed, had_disk) = (Watched::new(input), self.outcome.is_some());
+                let decoder =
+                    compression.decoder(Box::new(&mut packed)).map_err(|error| self.unreadable(error))?;
+                let result = self.read(decoder, &sniff::unpacked_name(name), member);
                 self.packing.pop();
-                Ok(())
+                let is_doubtful = self.request.member.is_none() && self.is_doubtful(kind, name, member);
+                // A raw disk has whole sectors, and xz accepts the zeroes behind its stream.
+                let may_be_disk = packed.length.is_multiple_of(SECTOR_SIZE.into())
+                    && !had_disk
+                    && matches!(self.outcome, Some(Ok(_)));
+                match result {
+                    Ok(()) if is_doubtful && may_be_disk => Err(sniff::ambiguous(&self.request.image, kind)),
+                    result => result,
+                }
             }
-            Kind::Tar if may_be_archive => self.read_tar(input, name),
+            Kind::Tar if may_be_archive => {
+                self.check_archive(Kind::Tar, name)?;
+                self.read_tar(input, name)
+            }
             // The directory of a zip archive is at its end.
             Kind::Zip if may_be_archive => {
+                self.check_archive(Kind::Zip, name)?;
                 let mut file = self.request.scratch.file()?;
                 io::copy(&mut input, &mut file).map_err(|error| match error.kind() {
                     io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -145,7 +175,7 @@ impl Unpacker {
     fn read_tar(&mut self, input: Input<'_>, name: &str) -> Result<(), ImageError> {
         self.packing.push("tar");
         let mut checksums = Checksums::new(name);
-        let mut archive = tar::Archive::new(Watched { input, has_ended: false });
+        let mut archive = tar::Archive::new(Watched::new(input));
         for entry in archive.entries().map_err(|error| self.unreadable(error))? {
             let mut entry = entry.map_err(|error| self.unreadable(error))?;
             let kind = entry.header().entry_type();
@@ -268,10 +298,13 @@ impl Unpacker {
         if self.outcome.is_none() {
             // A refusal waits for the end of the archive, because the user may have meant another disk.
             self.outcome = Some(match sniff::format(&image, name, head, self.request.format) {
+                Ok(_) if self.is_doubtful(sniff::kind(head), name, member) => {
+                    Err(sniff::ambiguous(&image, sniff::kind(head)))
+                }
                 Ok(format) => {
                     let found = Found::new(format, head, self.packing.clone(), member.map(str::to_owned));
                     self.send(Piece::Begin(found.clone()))?;
-                    Ok(self.send_data(input, &found, &image)?)
+                    Ok(self.send_data(input, head, &found, &image)?)
                 }
                 Err(refusal) => Err(refusal),
             });
@@ -280,7 +313,13 @@ impl Unpacker {
     }
 
     /// Returns the length of the data. Only its end shows whether a file without a signature is a raw disk.
-    fn send_data(&self, input: Input<'_>, found: &Found, image: &str) -> Result<u64, ImageError> {
+    fn send_data(
+        &self,
+        input: Input<'_>,
+        head: &[u8],
+        found: &Found,
+        image: &str,
+    ) -> Result<u64, ImageError> {
         let is_guessed = found.format == "raw" && self.request.format.is_none();
         let (mut input, mut last) = (BufReader::new(input), Vec::new());
         let (mut at, mut bytes) = (0, Vec::with_capacity(PIECE_BYTES));
@@ -290,6 +329,7 @@ impl Unpacker {
             if read.map_err(|error| self.unreadable(error))? == 0 {
                 if is_guessed {
                     tail::check_no_zip(&last, image)?;
+                    raw::check_length(head, at, image)?;
                 }
                 return Ok(at);
             }
@@ -297,6 +337,9 @@ impl Unpacker {
                 && tail::is_fixed_vhd(&bytes, at + bytes.len() as u64)
                 && input.fill_buf().map_err(|error| self.unreadable(error))?.is_empty()
             {
+                if self.request.is_undecided {
+                    return Err(sniff::ambiguous(image, Kind::Image("vpc")));
+                }
                 bytes.truncate(bytes.len() - VHD_FOOTER_BYTES);
                 found.had_vhd_footer.store(true, Ordering::Relaxed);
             }
@@ -321,15 +364,23 @@ impl Unpacker {
     }
 }
 
-/// Notes the end of the input. The crate `tar` takes it for the end of the archive.
+/// Notes the length and the end of the input. The crate `tar` takes that for the end of the archive.
 struct Watched<'a> {
     input: Input<'a>,
+    length: u64,
     has_ended: bool,
+}
+
+impl<'a> Watched<'a> {
+    fn new(input: Input<'a>) -> Self {
+        Self { input, length: 0, has_ended: false }
+    }
 }
 
 impl Read for Watched<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(bytes)?;
+        self.length += count as u64;
         self.has_ended |= count == 0 && !bytes.is_empty();
         Ok(count)
     }

@@ -65,8 +65,9 @@ fn packed_images_are_unpacked() {
         shell(&cluster, &format!("{make} {file}")).succeeded().unwrap();
         // A raw disk needs no temporary file.
         let spool = if format == "raw" && file != "dash.zip" { "none" } else { "spool" };
+        let named = if file == "plain" { "plain --detect" } else { file };
         for (volume, before, source) in
-            [("file", String::new(), file), ("pipe", format!("cat {file} |"), "-")]
+            [("file", String::new(), named), ("pipe", format!("cat {file} |"), "- --detect")]
         {
             let volume = format!("{volume}-{index}");
             let answer =
@@ -82,22 +83,35 @@ fn packed_images_are_unpacked() {
             assert!(used_bytes(&cluster, &volume) < MIB as u64, "{volume} stores the zeroes of {file}");
         }
         if file != "plain" {
-            let cut = format!("head -c $(($(stat -c %s {file}) / 2)) {file} | {IMPORT} vm -");
+            let cut = format!("head -c $(($(stat -c %s {file}) / 2)) {file} | {IMPORT} vm - --detect");
             refuse(&cluster, &cut, Code::FileInvalid, &["incomplete"]);
         }
     }
     for file in ["disk.qcow2.xz", "a.img.gz", "a.img.zst", "a.img.bz2", "gce.tar.gz", "azure.zip"] {
         let damage =
             format!("cp {file} bad; printf 12345678 | dd of=bad bs=1 seek=30000 conv=notrunc status=none");
-        refuse(&cluster, &format!("{damage}; {IMPORT} vm bad"), Code::FileInvalid, &["bad", "damaged"]);
-        refuse(&cluster, &format!("head -c -2 {file} | {IMPORT} vm -"), Code::FileInvalid, &["incomplete"]);
+        refuse(
+            &cluster,
+            &format!("{damage}; {IMPORT} vm bad --detect"),
+            Code::FileInvalid,
+            &["bad", "damaged"],
+        );
+        refuse(
+            &cluster,
+            &format!("head -c -2 {file} | {IMPORT} vm - --detect"),
+            Code::FileInvalid,
+            &["incomplete"],
+        );
     }
     refuse(&cluster, &format!("head -c -2 d.raw.lzma | {IMPORT} vm -"), Code::FileInvalid, &["incomplete"]);
     let twice = format!("cat d.raw.lzma d.raw.lzma | {IMPORT} vm -");
     refuse(&cluster, &twice, Code::FileInvalid, &["other bytes"]);
     // Only its footer shows a fixed VHD.
     shell(&cluster, "xz -k a.vhd; cp a.vhd unnamed").succeeded().unwrap();
-    for (index, source) in ["- < a.vhd", "- < a.vhd.xz", "a.vhd.xz", "unnamed"].into_iter().enumerate() {
+    for (index, source) in ["--detect - < a.vhd", "--detect - < a.vhd.xz", "a.vhd.xz", "--detect unnamed"]
+        .into_iter()
+        .enumerate()
+    {
         let answer = shell(&cluster, &format!("{IMPORT} --json vhd-{index} {source}")).succeeded().unwrap();
         let shown: Value = serde_json::from_str(&answer.stdout).unwrap();
         assert!(shown["size_bytes"] == SIZE && shown["image"]["format"] == "vhd", "{source}: {shown}");
@@ -116,6 +130,48 @@ fn packed_images_are_unpacked() {
     assert!(read(&cluster, "bytes", 512) == fs::read(cluster.directory().join("a.img.gz")).unwrap()[..512]);
 }
 
+/// Regression: the export of a disk that began with an archive or an image came back as the content of that.
+#[test]
+fn a_raw_export_returns_with_its_bytes_or_is_refused() {
+    let (cluster, content) = cluster_with_disk();
+    let vhd = "qemu-img convert -O vpc -o subformat=fixed,force_size disk.raw a.vhd; cat a.vhd";
+    let makers = ["tar -c disk.raw", "cat disk.qcow2", "zip -q - disk.raw", "xz < disk.raw", vhd];
+    for (index, make) in makers.into_iter().enumerate() {
+        let export = format!(
+            "({make}) > written; truncate -s %512 written; {IMPORT} guest-{index} written --format raw
+            xsan-cli volume export guest-{index} out.raw --overwrite; cp out.raw out.img; gzip -f out.img"
+        );
+        shell(&cluster, &export).succeeded().unwrap();
+        for source in ["out.raw", "- < out.raw", "out.img.gz"] {
+            refuse(
+                &cluster,
+                &format!("{IMPORT} vm {source}"),
+                Code::ImageAmbiguous,
+                &["--format raw", "--detect"],
+            );
+        }
+        let back = format!(
+            "{IMPORT} back-{index} out.img.gz --format raw; xsan-cli volume export back-{index} - | cmp - written"
+        );
+        shell(&cluster, &back).succeeded().unwrap();
+    }
+    // No raw disk ends within a sector.
+    shell(&cluster, "gzip -n < disk.raw > packed; test $(($(stat -c %s packed) % 512)) != 0")
+        .succeeded()
+        .unwrap();
+    shell(&cluster, &format!("{IMPORT} piped - < packed")).succeeded().unwrap();
+    assert!(read(&cluster, "piped", SIZE) == content, "the compressed pipe differs");
+
+    shell(&cluster, "head -c 99999 disk.raw > odd; truncate -s 8M cut; mkfs.ext4 -q cut; truncate -s 4M cut")
+        .succeeded()
+        .unwrap();
+    for (file, cause) in [("odd", "within a sector"), ("cut", "file system needs")] {
+        for source in [file, &format!("- < {file}")] {
+            refuse(&cluster, &format!("{IMPORT} vm {source}"), Code::FileInvalid, &[cause, "--format raw"]);
+        }
+    }
+}
+
 /// Regression: a disk that differed from its manifest was imported.
 #[test]
 fn the_disk_of_an_appliance_must_match_its_manifest() {
@@ -128,7 +184,7 @@ fn the_disk_of_an_appliance_must_match_its_manifest() {
         ("sha512sum", "cat", "d.img", "zip -q - a.ovf d.img a.mf"),
     ] {
         let good = format!(
-            "{filter} < disk.raw > {disk}; {program} --tag a.ovf {disk} > a.mf; {pack} | {IMPORT} {program} -"
+            "{filter} < disk.raw > {disk}; {program} --tag a.ovf {disk} > a.mf; {pack} | {IMPORT} {program} - --detect"
         );
         shell(&cluster, &good).succeeded().unwrap();
         assert!(read(&cluster, program, SIZE) == content, "{pack} differs");
@@ -163,7 +219,7 @@ fn an_archive_must_have_one_disk_or_the_user_chooses() {
     // The cut is between two members.
     refuse(
         &cluster,
-        &format!("head -c 1049088 two.tar | {IMPORT} vm -"),
+        &format!("head -c 1049088 two.tar | {IMPORT} vm - --detect"),
         Code::FileInvalid,
         &["lacks its end"],
     );
@@ -201,7 +257,7 @@ fn files_that_are_no_disks_are_refused_with_their_cause() {
         );
     }
     for file in ["split.z01", "split.zip", "joined"] {
-        refuse(&cluster, &format!("cat {file} | {IMPORT} vm -"), Code::NotADisk, &["zip -s 0"]);
+        refuse(&cluster, &format!("cat {file} | {IMPORT} vm - --detect"), Code::NotADisk, &["zip -s 0"]);
     }
     refuse(&cluster, &format!("touch empty; {IMPORT} vm empty"), Code::FileInvalid, &["no content"]);
     refuse(&cluster, &format!("true | {IMPORT} vm -"), Code::FileInvalid, &["no content"]);
@@ -232,7 +288,9 @@ fn images_that_lack_their_end_are_refused() {
     .into_iter()
     .enumerate()
     {
-        let whole = format!("qemu-img convert -O {options} disk.raw {index}; {IMPORT} whole-{index} {index}");
+        let whole = format!(
+            "qemu-img convert -O {options} disk.raw {index}; {IMPORT} whole-{index} {index} --detect"
+        );
         shell(&cluster, &whole).succeeded().unwrap();
         assert!(
             read(&cluster, &format!("whole-{index}"), SIZE) == content,
@@ -240,10 +298,15 @@ fn images_that_lack_their_end_are_refused() {
         );
         for bytes in [60_000, MIB / 4] {
             let cut = format!("head -c -{bytes} {index} > cut");
-            refuse(&cluster, &format!("{cut}; {IMPORT} vm cut"), Code::FileInvalid, &["cut", "incomplete"]);
+            refuse(
+                &cluster,
+                &format!("{cut}; {IMPORT} vm cut --detect"),
+                Code::FileInvalid,
+                &["cut", "incomplete"],
+            );
         }
     }
-    refuse(&cluster, &format!("head -c -1M 9 | {IMPORT} vm -"), Code::FileInvalid, &["incomplete"]);
+    refuse(&cluster, &format!("head -c -1M 9 | {IMPORT} vm - --detect"), Code::FileInvalid, &["incomplete"]);
 }
 
 /// Regression: both were called damaged.
@@ -259,7 +322,12 @@ fn encryption_and_missing_files_have_errors_of_their_own() {
     shell(&cluster, make).succeeded().unwrap();
     let import = |file: &str| format!("{IMPORT} vm {file} --allow-external-files");
     for file in ["top.qcow2", "a.vmdk"] {
-        refuse(&cluster, &format!("gzip < {file} | {}", import("-")), Code::ImageExternal, &["a pipe"]);
+        refuse(
+            &cluster,
+            &format!("gzip < {file} | {}", import("- --detect")),
+            Code::ImageExternal,
+            &["a pipe"],
+        );
     }
     for (file, other) in [("top.qcow2", "disk.qcow2"), ("a.vmdk", "a-flat.vmdk")] {
         refuse(
@@ -278,7 +346,7 @@ fn exports_reach_pipes_and_the_targets_of_links() {
     let script = format!(
         "{IMPORT} vm disk.raw
         xsan-cli volume export vm - | cmp - disk.raw
-        xsan-cli volume export vm - --format qcow2 | {IMPORT} copy -
+        xsan-cli volume export vm - --format qcow2 | {IMPORT} copy - --format qcow2
         mkdir far; ln -s far/new.raw link.raw
         xsan-cli volume export vm link.raw; cmp far/new.raw disk.raw
         echo old > far/new.raw; chmod 600 far/new.raw

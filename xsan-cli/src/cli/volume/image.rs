@@ -28,10 +28,13 @@ pub struct ImportOptions {
     /// Name of the disk in an archive that has several
     #[arg(long, value_name = "NAME")]
     pub member: Option<String>,
-    /// Format of the image [default: the one that its content shows].
-    /// Name it for raw images from others: their content could pass for another format
+    /// Format of the image [default: the one that its content shows, if the ending of its name confirms that]
     #[arg(long, value_enum, ignore_case = true)]
     pub format: Option<ImageFormat>,
+    /// Unpack and convert as the content suggests, whatever the name is.
+    /// A raw disk that begins like an image or an archive then gives other bytes
+    #[arg(long, conflicts_with = "format")]
+    pub detect: bool,
     /// Also import images that take data from other files, such as a backing file.
     /// An image from others could name any file of this host
     #[arg(long)]
@@ -101,6 +104,7 @@ pub async fn import(client: &ControlClient, given: ImportOptions, as_json: bool)
     let options = image::ImportOptions {
         name: defaults.name,
         member: given.member,
+        detect: given.detect,
         format: given.format.map(Into::into),
         allow_external_files: given.allow_external_files,
         overwrite: given.overwrite,
