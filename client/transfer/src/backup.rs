@@ -1,6 +1,6 @@
 //! Incremental backups of volumes, file systems and buckets in a directory or an S3 bucket.
 //!
-//! - `repository` stores files, and `s3` does that in a bucket. Both block, so they run on other threads.
+//! - `repository` stores files, by `directory` or in a bucket by `s3`. They block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point. `packing` compresses and encrypts it.
 //! - `selection` finds the sources, also for `snapshots`. `identity` decides whether a place has the right repository.
 //! - `prune` chooses the points that expire.
@@ -14,6 +14,7 @@ mod buckets;
 mod chunks;
 mod create;
 mod delete;
+mod directory;
 mod files;
 mod guests;
 mod identity;

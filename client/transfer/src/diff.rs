@@ -140,7 +140,7 @@ pub async fn export(
             Some(stream) => (None, stream),
             None => {
                 let partial = of_file(path, Partial::new(monitor, path))?;
-                let file = of_file(path, File::create_new(partial.path()))?;
+                let file = of_file(path, File::create(partial.path()))?;
                 (Some(partial), file)
             }
         };

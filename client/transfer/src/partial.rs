@@ -1,9 +1,11 @@
 //! Files that appear only once they are complete: a failed or cancelled export leaves no partial file.
+//!
+//! Invariant: no other user can read the data at any time, whatever the umask or the mode of a replaced file is.
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
@@ -38,27 +40,25 @@ impl Partial {
         hidden.push(name);
         hidden.push(format!("{MARK}{}", std::process::id()));
         let directory = place.with_file_name(&hidden);
-        fs::create_dir(&directory)?;
+        DirBuilder::new().mode(0o700).create(&directory)?;
         let mut partial =
             Self { file: directory.join(name), directory, place, lock: None, monitor: monitor.clone() };
-        let lock = File::create_new(partial.directory.join(hidden))?;
+        let lock = create_private(&partial.directory.join(hidden))?;
         // On a file system without locks, other exports cannot lock it either, and so they keep the directory.
         let _ = lock.try_lock();
         partial.lock = Some(lock);
+        create_private(&partial.file)?;
         Ok(partial)
     }
 
-    /// The path at which the caller creates the file.
+    /// The path of the empty file. The caller, or its qemu-img, opens it there, and so keeps its mode.
     pub fn path(&self) -> &Path {
         &self.file
     }
 
-    /// Moves the file to its place, with the permissions of a file that it replaces. Returns the space that it uses.
+    /// Moves the file to its place. Returns the space that it uses.
     pub fn finish(self) -> io::Result<u64> {
         let file = File::open(&self.file)?;
-        if let Ok(replaced) = fs::metadata(&self.place) {
-            file.set_permissions(replaced.permissions())?;
-        }
         file.sync_all()?;
         fs::rename(&self.file, &self.place)?;
         File::open(parent(&self.place))?.sync_all()?;
@@ -72,6 +72,11 @@ impl Drop for Partial {
         self.lock = None;
         delete(&self.monitor, &self.directory);
     }
+}
+
+/// Creates a file that only its owner can read.
+pub(crate) fn create_private(file: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(file)
 }
 
 fn delete(monitor: &Monitor, directory: &Path) {

@@ -15,12 +15,11 @@ use xsan_protocol::proto::Volume;
 use super::packing::sha256;
 use super::point::{Catalog, Maker, has_points, is_hex, is_point_id};
 use super::repository::Repository;
+use super::stored::IDENTITY_FOLDER;
 use crate::error::TransferError;
 use crate::error::backup::RepositoryError;
 use crate::monitor::Monitor;
 
-/// The folder of a volume never begins with a dot.
-const FOLDER: &str = ".xsan";
 const TEXT: &[u8] = b"The name of this file identifies a repository of xsan-cli backup.\n";
 const PLACE_DIGITS: usize = 6;
 const ID_DIGITS: usize = 12;
@@ -78,7 +77,7 @@ pub struct Identity {
 }
 
 fn read_ids(repository: &Repository) -> Result<Vec<String>, TransferError> {
-    let files = repository.list(Some(FOLDER))?;
+    let files = repository.list(Some(IDENTITY_FOLDER))?;
     let ids = files.iter().filter_map(|(name, _)| Some(name.split_once('/')?.1.to_owned()));
     let mut ids = Vec::from_iter(ids.filter(|id| is_hex(id, ID_DIGITS)));
     ids.sort();
@@ -140,7 +139,7 @@ impl Identity {
     }
 
     pub fn file(&self) -> String {
-        format!("{FOLDER}/{}", self.ids[0])
+        format!("{IDENTITY_FOLDER}/{}", self.ids[0])
     }
 
     /// Checks that the place still has this repository. A disk may be unmounted at any time.

@@ -8,8 +8,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use xsan_trust::write_private;
-
+use super::directory;
 use super::packing::Passphrase;
 use super::s3::{Bucket, S3Settings};
 use super::stored::{FILE_BYTES_MAX, Listed};
@@ -130,12 +129,7 @@ impl Repository {
     pub fn put(&self, name: &str, content: &[u8]) -> Result<(), TransferError> {
         let written = match &self.files {
             Files::Bucket(bucket) => bucket.put(name, content),
-            Files::Directory(path) => {
-                let file = path.join(name);
-                fs::create_dir_all(file.parent().unwrap_or(path))
-                    .and_then(|()| File::open(path)?.sync_all())
-                    .and_then(|()| write_private(&file, content))
-            }
+            Files::Directory(path) => directory::put(path, name, content),
         };
         written.map_err(self.failed(name))
     }

@@ -1,6 +1,7 @@
 //! Images as people have them: packed, piped, cut off, or no disk at all.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -349,7 +350,7 @@ fn exports_reach_pipes_and_the_targets_of_links() {
         xsan-cli volume export vm - --format qcow2 | {IMPORT} copy - --format qcow2
         mkdir far; ln -s far/new.raw link.raw
         xsan-cli volume export vm link.raw; cmp far/new.raw disk.raw
-        echo old > far/new.raw; chmod 600 far/new.raw
+        echo old > far/new.raw; chmod 644 far/new.raw
         xsan-cli volume export vm link.raw --overwrite; cmp far/new.raw disk.raw
         test -L link.raw; test $(stat -c %a far/new.raw) = 600"
     );
@@ -357,7 +358,12 @@ fn exports_reach_pipes_and_the_targets_of_links() {
     assert!(read(&cluster, "copy", SIZE) == content, "the copy through a pipe differs");
     let full = shell(&cluster, "xsan-cli volume export vm - > /dev/full");
     full.refused_with(&[Code::FileUnusable], &["standard output"]).unwrap();
-    shell(&cluster, "xsan-cli snapshot create vm@1").succeeded().unwrap();
+    // Regression: every user could read exports.
+    let modes =
+        "umask 0; xsan-cli snapshot create vm@1 >&2; xsan-cli volume export-diff vm --to 1 out.diff >&2
+        for ending in raw qcow2 vmdk vdi vhdx; do xsan-cli volume export vm@1 out.$ending >&2; done
+        xsan-cli cluster backup out.state >&2; stat -c %a out.* | sort -u";
+    assert_eq!(shell(&cluster, modes).succeeded().unwrap().stdout, "600\n");
     for export in ["xsan-cli volume export vm@1 -", "xsan-cli volume export-diff vm --to 1 -"] {
         let closed = shell(&cluster, &format!("{export} >&-"));
         closed.refused_with(&[Code::FileUnusable], &["standard output", "closed"]).unwrap();
@@ -384,10 +390,12 @@ fn the_next_export_deletes_only_abandoned_partial_files() {
         Ok(if partial.join("a.raw").exists() { Look::Done(()) } else { Look::NotYet("no file".to_owned()) })
     })
     .unwrap();
+    let modes = [&partial, &partial.join("a.raw")].map(|path| fs::metadata(path).unwrap().mode() & 0o777);
     shell(&cluster, "xsan-cli volume export small out/b.raw").succeeded().unwrap();
     let is_kept = partial.exists();
     export.kill().unwrap();
     export.wait().unwrap();
+    assert_eq!(modes, [0o700, 0o600]);
     assert!(is_kept, "the file of a running export was deleted");
     shell(&cluster, "xsan-cli volume export small out/c.raw").succeeded().unwrap();
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 2);
