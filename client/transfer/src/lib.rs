@@ -25,7 +25,8 @@
 //! let monitor = Monitor::new(Arc::new(Log(canceller.clone())));
 //! let place = Place::directory("/mnt/backups");
 //! let options = CreateOptions::new(["vm-1"], place.clone());
-//! let saved = backup::create(&client, &monitor, CreateOptions { keep: NonZero::new(30), ..options }).await?;
+//! let first = backup::create(&client, &monitor, CreateOptions { new_repository: true, ..options.clone() }).await?;
+//! let later = backup::create(&client, &monitor, CreateOptions { keep: NonZero::new(30), ..options }).await?;
 //! let options = RestoreOptions { name: Some("vm-1-copy".into()), ..RestoreOptions::new("vm-1", place) };
 //! let restored = backup::restore(&client, &monitor, options).await?;
 //! ```
@@ -48,6 +49,7 @@ mod job;
 mod location;
 pub mod mirror;
 mod monitor;
+pub mod mounts;
 mod overlay;
 mod pages;
 pub mod partial;

@@ -78,25 +78,37 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Returns the plan as the cluster will store it.
+fn completed(state: &ClusterState, mut plan: BackupPlan, replaces: bool) -> BackupPlan {
+    let old = state.backup_schedule(&plan.name).ok().and_then(|schedule| schedule.plan.as_ref());
+    // The first backup has used up this option. The same command must still count as a repetition.
+    if let Some(old) = old.filter(|_| !replaces) {
+        plan.new_repository &= old.new_repository;
+    }
+    plan
+}
+
 pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer {
-    let plan = request.plan.clone().unwrap_or_default();
+    let (plan, replaces) = (request.plan.unwrap_or_default(), request.replaces);
     if !plan.guests.is_empty() {
         context.guests.await_records().await;
     }
     let state = context.current().await?;
+    let plan = completed(&state, plan, replaces);
     check(&state, &plan)?;
-    if !request.replaces && state.backup_schedule(&plan.name).is_ok_and(|old| old.plan != request.plan) {
-        let object = format!("backup schedule {}", plan.name);
+    let (name, old) = (plan.name.clone(), state.backup_schedule(&plan.name).ok());
+    if !replaces && old.is_some_and(|old| old.plan.as_ref() != Some(&plan)) {
+        let object = format!("backup schedule {name}");
         let message = with_remedy(
             &format!("{object} exists already"),
             "choose another name, or change it with --replace",
         );
         return Err(ApiError::Refused(Refusal { code: Code::AlreadyExists, object, message }));
     }
-    let is_unchanged = state
-        .backup_schedule(&plan.name)
-        .is_ok_and(|old| old.plan == request.plan && (old.former.is_empty() || !request.replaces));
-    Ok(ListBackupSchedulesReply { is_unchanged, ..commit(context, &plan.name, Step::Set(request)).await? })
+    let is_unchanged =
+        old.is_some_and(|old| old.plan.as_ref() == Some(&plan) && (old.former.is_empty() || !replaces));
+    let step = Step::Set(SetBackupScheduleRequest { plan: Some(plan), replaces });
+    Ok(ListBackupSchedulesReply { is_unchanged, ..commit(context, &name, step).await? })
 }
 
 /// The problem of a schedule whose node was given up.

@@ -108,8 +108,8 @@ fn describe(start: &str, error: &TransferError, plan: &BackupPlan) -> String {
 
 /// The usual remedies name the variables and options of a command, which a schedule does not have.
 pub fn remedy(error: &TransferError, plan: &BackupPlan) -> String {
-    const NEW: &str = "mount the right disk, or correct the schedule's repository; to use this place from now on, \
-        change the schedule with --new-repository";
+    const NEW: &str = "mount the right disk, or correct the schedule's repository; to begin or use a repository \
+        at this place, repeat xsan-cli backup schedule create with --new-repository --replace";
     match (error, error.code()) {
         (TransferError::Backup(BackupError::LostData { .. }), _) => {
             "restore that point; or check the data, and save it once with xsan-cli backup create --full"

@@ -13,6 +13,7 @@ pub struct Site {
 
 impl Site {
     pub fn start(repository: &tempfile::TempDir) -> Self {
+        crate::repositories::begin(repository.path());
         let variables = format!("R='--repository {}'; P={POOL}", repository.path().display());
         Self { lab: Lab::start().unwrap(), variables }
     }

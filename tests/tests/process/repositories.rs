@@ -12,6 +12,8 @@ use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "repositories/defaults.rs"]
+mod defaults;
 #[path = "repositories/failover.rs"]
 mod failover;
 #[path = "repositories/guards.rs"]
@@ -23,14 +25,27 @@ pub mod selections;
 
 const MIB: usize = 1 << 20;
 
+/// Makes a directory a repository without points, as a first backup with `--new-repository` does at its start.
+pub fn begin(directory: &Path) {
+    let identity = directory.join(".xsan");
+    fs::create_dir_all(&identity).and_then(|()| fs::write(identity.join("a1b2c3d4e5f6"), "")).unwrap();
+}
+
 /// A repository, as the environment of `xsan-cli` names it.
 struct Repository(Vec<(&'static str, String)>);
 
 impl Repository {
-    fn directory(cluster: &Cluster) -> (Self, PathBuf) {
+    fn empty_place(cluster: &Cluster) -> (Self, PathBuf) {
         let path = tempfile::tempdir_in(cluster.directory()).unwrap().keep().join("my backups");
         fs::create_dir(&path).unwrap();
         (Self(vec![("XSAN_REPOSITORY", path.display().to_string())]), path)
+    }
+
+    /// Returns a repository without points.
+    fn directory(cluster: &Cluster) -> (Self, PathBuf) {
+        let (repository, path) = Self::empty_place(cluster);
+        begin(&path);
+        (repository, path)
     }
 
     /// `before` is a program that runs `xsan-cli`, with its options.
@@ -93,7 +108,7 @@ fn another_cluster_restores_every_point_from_a_directory_or_a_bucket() {
         ("AWS_SECRET_ACCESS_KEY", key["secret_key"].as_str().unwrap().to_owned()),
     ]);
     guards::enable_versions(&bucket);
-    let repositories = [Repository::directory(&source).0, bucket];
+    let repositories = [Repository::empty_place(&source).0, bucket];
     let mut saved = Vec::new();
     let mut save = |size| {
         let options = if saved.is_empty() { " --new-repository" } else { "" };

@@ -21,7 +21,8 @@ use crate::failure::{Failure, Shown};
 pub enum BackupCommand {
     /// Copy the changes since the last backup of each guest, volume, file system or bucket to a repository, while clients use them
     #[command(
-        after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
+        after_help = "Examples:\n  xsan-cli backup create vm-1 --repository /mnt/backups --new-repository\n  \
+        xsan-cli backup create vm-1 --repository /mnt/backups --keep 30\n  \
         xsan-cli backup create --pool xsan-pool --repository /mnt/backups --keep-daily 7 --keep-monthly 12\n  \
         xsan-cli backup create --guests web-7,db-1 --repository /mnt/backups\n  \
         xsan-cli backup create home: photos/ --repository /mnt/backups\n  \
@@ -174,7 +175,7 @@ pub struct CreateOptions {
     /// and the last point from before a loss of data
     #[arg(long, requires = "keep")]
     adopt: bool,
-    /// Begin a further repository, or use one that this cluster does not know. Give it once, and not in a script that repeats
+    /// Begin a repository in an empty place, or use one that this cluster does not know. Give it once, and not in a script that repeats
     #[arg(long)]
     new_repository: bool,
     /// Change nothing. Only show what would be copied, and which points and snapshots would be deleted

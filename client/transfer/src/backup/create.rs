@@ -55,7 +55,7 @@ pub struct CreateOptions {
     pub keep: Option<NonZero<u32>>,
     /// Let `keep` also delete the points of other volumes with the same name, and the last one before a loss of data.
     pub adopt: bool,
-    /// Begin a further repository, or use one that this cluster does not know. A schedule must not set it.
+    /// Begin a repository, or use one that this cluster does not know. Set it for one backup only.
     pub new_repository: bool,
     /// Holds the tree of a file system or bucket until its data is saved.
     pub temporary_directory: PathBuf,

@@ -6,7 +6,9 @@
 //! The form stays, because release 0.4.0 must recognise the snapshots of running backups too.
 //! Release 0.3.0 wrote no such file, and its snapshots are `backup-PLACE-POINT`.
 //!
-//! Invariant: once the volumes or the place have had a backup, only the operator makes another repository known.
+//! Invariants
+//! - Only the operator begins a repository.
+//! - Once the volumes or the place have had a backup, only the operator makes another repository known.
 
 use time::UtcDateTime;
 use xsan_common::host::random;
@@ -116,14 +118,20 @@ impl Identity {
                 "{repository} is not new; with --new-repository, a backup does not notice a missing disk"
             ));
         }
-        if let Some(earlier) = earlier.filter(|_| !is_known && !is_new) {
-            let (point, is_same_place) =
-                (format!("{}@{}", earlier.volume, earlier.point), earlier.place == place);
-            if !ids.is_empty() {
-                return Err(repository.error(RepositoryError::Unknown { point, is_same_place }));
-            }
-            if catalog.points.is_empty() && !has_points(repository)? {
-                return Err(repository.error(RepositoryError::Missing { point, is_same_place }));
+        if !is_known && !is_new {
+            let earlier =
+                earlier.map(|name| (format!("{}@{}", name.volume, name.point), name.place == place));
+            // Release 0.3.0 wrote points, but no identity.
+            let is_empty = ids.is_empty() && catalog.points.is_empty() && !has_points(repository)?;
+            match earlier {
+                None if is_empty => return Err(repository.error(RepositoryError::Absent)),
+                Some((point, is_same_place)) if is_empty => {
+                    return Err(repository.error(RepositoryError::Missing { point, is_same_place }));
+                }
+                Some((point, is_same_place)) if !ids.is_empty() => {
+                    return Err(repository.error(RepositoryError::Unknown { point, is_same_place }));
+                }
+                _ => {}
             }
         }
         let is_written = !ids.is_empty();
@@ -185,9 +193,23 @@ mod tests {
     const POINT: &str = "20261121-043000-7c1e";
 
     fn admit(repository: &Repository, volume: &str, snapshots: &[String]) -> Result<Identity, Code> {
+        admit_as(repository, volume, snapshots, false)
+    }
+
+    fn begin(repository: &Repository, volume: &str) -> Identity {
+        assert_eq!(admit(repository, volume, &[]).err(), Some(Code::RepositoryMissing), "it begins unasked");
+        admit_as(repository, volume, &[], true).expect("the operator has asked for it")
+    }
+
+    fn admit_as(
+        repository: &Repository,
+        volume: &str,
+        snapshots: &[String],
+        is_new: bool,
+    ) -> Result<Identity, Code> {
         let catalog = Catalog::read(repository, Some(volume)).expect("readable");
         let volume = Volume { name: volume.to_owned(), created_unix_ms: 7, ..Volume::default() };
-        Identity::admit(&Monitor::default(), (repository, &catalog), "lab", &[volume], snapshots, false)
+        Identity::admit(&Monitor::default(), (repository, &catalog), "lab", &[volume], snapshots, is_new)
             .map_err(|error| error.code())
     }
 
@@ -197,7 +219,7 @@ mod tests {
         let [first, second] = directories
             .each_ref()
             .map(|one| Repository::from(crate::backup::repository::Files::Directory(one.path().into())));
-        let identity = admit(&first, "vm", &["vm@backup-of-monday".to_owned()]).expect("the first backup");
+        let identity = begin(&first, "vm");
         let taken = [identity.snapshot_name(
             "vm",
             POINT,
@@ -210,7 +232,8 @@ mod tests {
         identity.write(&first).expect("writable");
         assert!(admit(&first, "other", &taken).is_ok() && identity.check(&first).is_ok());
 
-        admit(&second, "other", &taken).expect("its first backup").write(&second).expect("writable");
+        begin(&second, "other").write(&second).expect("writable");
+        assert!(admit(&second, "vm", &["vm@backup-of-monday".to_owned()]).is_ok());
         assert_eq!(admit(&second, "vm", &taken).err(), Some(Code::RepositoryUnknown));
         point("vm", POINT, 8).commit(&second).expect("writable");
         assert_eq!(
@@ -254,8 +277,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let repository =
             Repository::from(crate::backup::repository::Files::Directory(directory.path().into()));
-        let both =
-            ["a", "b"].map(|volume| (volume, admit(&repository, volume, &[]).expect("the first backup")));
+        let both = ["a", "b"].map(|volume| (volume, begin(&repository, volume)));
         both.iter().for_each(|(_, identity)| identity.write(&repository).expect("writable"));
         for (volume, identity) in both {
             let taken = [identity.snapshot_name(volume, POINT, &Maker::default())];

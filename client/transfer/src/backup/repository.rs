@@ -15,6 +15,7 @@ use super::stored::{FILE_BYTES_MAX, Listed};
 use crate::error::TransferError;
 use crate::error::backup::{BackupError, Damage, RepositoryError};
 use crate::monitor::Monitor;
+use crate::mounts::check_mounted;
 
 /// Where a repository is.
 #[derive(Clone)]
@@ -63,6 +64,17 @@ impl fmt::Display for Repository {
 }
 
 impl Repository {
+    /// Like `open`, for new points. The points that have gone below a missing mount can still be read.
+    pub fn open_to_write(monitor: &Monitor, place: &Place) -> Result<Self, TransferError> {
+        if !place.repository.to_string_lossy().contains("://") {
+            check_mounted(&place.repository).map_err(|error| TransferError::Repository {
+                repository: format!("repository {}", place.repository.display()),
+                source: RepositoryError::Mount(error),
+            })?;
+        }
+        Self::open(monitor, place)
+    }
+
     /// The directory must exist, so that a backup never fills the disk below a missing mount.
     pub fn open(monitor: &Monitor, place: &Place) -> Result<Self, TransferError> {
         let text = place.repository.to_string_lossy();

@@ -5,6 +5,7 @@ use std::io;
 use xsan_client::ChangesError;
 use xsan_protocol::error::Code;
 
+use crate::mounts::MountError;
 use crate::saved::{SourceKind, describe};
 
 /// The cluster or the options do not allow a backup or a restore.
@@ -142,6 +143,10 @@ pub enum RepositoryError {
     /// The place has a repository, and `point` went to another one.
     #[error("this cluster does not know it, but {point} went to {}; nothing was changed", went(*is_same_place))]
     Unknown { point: String, is_same_place: bool },
+    #[error("it has no backups, and only --new-repository begins a repository; nothing was changed")]
+    Absent,
+    #[error(transparent)]
+    Mount(MountError),
     /// The place has no repository, although `point` went to one.
     #[error("it has no backups, but {point} went to {}; nothing was changed", went(*is_same_place))]
     Missing { point: String, is_same_place: bool },
@@ -184,7 +189,10 @@ impl RepositoryError {
             Self::FormatNewer { .. } => Code::Unsupported,
             Self::Damaged(_) => Code::BackupDamaged,
             Self::Unknown { .. } | Self::Changed { is_replaced: true } => Code::RepositoryUnknown,
-            Self::Missing { .. } | Self::Changed { is_replaced: false } => Code::RepositoryMissing,
+            Self::Mount(error) => error.code(),
+            Self::Absent | Self::Missing { .. } | Self::Changed { is_replaced: false } => {
+                Code::RepositoryMissing
+            }
             Self::NoPoint { .. } | Self::NothingToVerify | Self::DeletedMeanwhile => Code::NotFound,
             Self::Ambiguous { .. } => Code::InvalidArgument,
             Self::PassphraseNeeded { .. } => Code::PassphraseNeeded,

@@ -84,6 +84,7 @@ fn an_operator_restores_a_volume_and_a_guest_and_undeletes_an_object() -> Result
     sign_in(&browser, &lab, &address, "")?;
 
     visit(&browser, &["Backups"]);
+    crate::repositories::begin(repository.path());
     let directory = repository.path().display().to_string();
     let fields = [
         ("Name", "night"),

@@ -62,7 +62,7 @@ fn long_commands_go_on_when_their_node_is_killed() {
     cluster.run("volume create --name vm --size 16MiB --policy slow").unwrap();
     let small = cluster.fill(1, "vm", SMALL, 2).unwrap();
     fs::write(directory.join("vm.raw"), &small).unwrap();
-    let prepare = "mkdir repository; xsan-cli backup create large -r repository; xsan-cli snapshot create vm@a
+    let prepare = "mkdir repository; xsan-cli backup create large -r repository --new-repository; xsan-cli snapshot create vm@a
         xsan-cli volume export-diff vm --to a a.diff; xsan-cli volume create --name copy --size 16MiB --replica-count 3
         xsan-cli policy set slow --rate-max 1MB
         part=$(ls repository/large/*.000001); mv $part last-part; mkfifo $part diff.pipe; echo $part";

@@ -123,7 +123,7 @@ pub fn a_backup_that_another_overtakes_leaves_no_broken_point(cluster: &Cluster)
 
 /// A backup filled the directory below a missing mount, and deleted the snapshot of the true repository.
 pub fn disks_take_turns_and_a_missing_one_is_refused(cluster: &Cluster) {
-    let (repository, place) = Repository::directory(cluster);
+    let (repository, place) = Repository::empty_place(cluster);
     let unmount = |disk: &str| {
         fs::rename(&place, place.with_file_name(disk)).and_then(|()| fs::create_dir(&place)).unwrap();
     };
@@ -131,13 +131,14 @@ pub fn disks_take_turns_and_a_missing_one_is_refused(cluster: &Cluster) {
     let base = || repository.run(cluster, "create vm")[0]["base"].take();
     cluster.create_volume("vm", "4MiB", 1).unwrap();
     cluster.create_volume("new", "4MiB", 1).unwrap();
-    let first = repository.create(cluster, "");
+    assert_refused(&repository.run_under(&[], cluster, "create vm"), Code::RepositoryMissing);
+    let first = repository.create(cluster, " --new-repository");
     unmount("a");
     let before = snapshots(cluster);
     for line in ["create vm --keep 1", "create new", "create vm --dry-run"] {
         assert_refused(&repository.run_under(&[], cluster, line), Code::RepositoryMissing);
     }
-    let (mistyped, _) = Repository::directory(cluster);
+    let (mistyped, _) = Repository::empty_place(cluster);
     assert_refused(&mistyped.run_under(&[], cluster, "create vm"), Code::RepositoryMissing);
     assert!(snapshots(cluster) == before && fs::read_dir(&place).unwrap().count() == 0);
 

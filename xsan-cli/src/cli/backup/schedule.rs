@@ -30,7 +30,7 @@ pub enum ScheduleCommand {
     /// Let the cluster make a backup now, and then in each period. It stores the keys of S3 and the passphrase
     #[command(
         after_help = "Examples:\n  xsan-cli backup schedule create nightly vm-1 home: --repository s3://backups/lab --endpoint https://10.0.1.1:9000 --at 02:00 --keep 30\n  \
-        xsan-cli backup schedule create guests --guests all --repository /mnt/backups --node node-001 --keep 14\n  \
+        xsan-cli backup schedule create guests --guests all --repository /mnt/backups --new-repository --node node-001 --keep 14\n  \
         xsan-cli backup schedule create hourly db-data db-log --repository /mnt/backups --node node-001 --every 1h --key-file key"
     )]
     Create(Box<CreateOptions>),
@@ -80,7 +80,7 @@ pub struct CreateOptions {
     #[arg(long, value_name = "COUNT", default_value_t = backup::CreateOptions::CHAIN_MAX_DEFAULT,
           value_parser = clap::value_parser!(u16).range(1..))]
     chain_max: u16,
-    /// Let the first backup begin a further repository, or use one that this cluster does not know
+    /// Let the first backup begin a repository in an empty place, or use one that this cluster does not know
     #[arg(long)]
     new_repository: bool,
     /// Replace the schedule of this name

@@ -1,6 +1,7 @@
 //! `xsan-cli cluster backup`: writes the state of the cluster to a file, once or after each change.
 
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use xsan_protocol::backup::BackupError;
 use xsan_protocol::error::Code;
 use xsan_protocol::limits::API_MESSAGE_MAX;
 use xsan_protocol::proto::{BackUpStateRequest, StateBackup, TaskKind};
-use xsan_transfer::partial::follow_links;
+use xsan_transfer::mounts::check_mounted;
+use xsan_transfer::partial::{follow_links, parent};
 use xsan_trust::write_private;
 
 use crate::failure::Failure;
@@ -72,14 +74,30 @@ async fn is_copying(client: &ControlClient) -> Result<bool, Failure> {
 /// Returns the map version that the file has. `follows`: whether `health` should expect further backups.
 async fn save(client: &ControlClient, path: &Path, follows: Option<bool>) -> Result<u64, Failure> {
     let failed = |source| Failure::Secret { path: path.display().to_string(), source };
+    // Otherwise the new file would replace a link, and its target would keep an old state.
+    let place = follow_links(path).map_err(failed)?;
+    // The cluster counts the request as a backup, so the check comes first.
+    check_mounted(parent(&place)).map_err(|error| of_disk(path, error.code(), error.to_string()))?;
     let reply = client.back_up_state_with(BackUpStateRequest { follows }).await?;
     if matches!(StateBackup::from_file(&reply.file), Err(BackupError::Foreign)) {
         return Err(failed(io::Error::other("the answer has no state of a cluster; check --address")));
     }
-    // Otherwise the new file would replace a link, and its target would keep an old state.
-    let place = follow_links(path).map_err(failed)?;
     check_earlier(&place, &reply.file).and_then(|()| write_private(&place, &reply.file)).map_err(failed)?;
     Ok(reply.map_version)
+}
+
+fn of_disk(path: &Path, code: Code, message: String) -> Failure {
+    Failure::Host {
+        code,
+        object: format!("file {}", path.display()),
+        message,
+        remedy: code.remedy().to_owned(),
+    }
+}
+
+/// The device of the directory that gets the file.
+fn device_of(path: &Path) -> Option<u64> {
+    Some(parent(&follow_links(path).ok()?).metadata().ok()?.dev())
 }
 
 /// Refuses to replace anything but a backup of the same cluster. One that was founded after a disaster is another.
@@ -103,21 +121,23 @@ fn check_earlier(path: &Path, new: &[u8]) -> io::Result<()> {
 
 /// Waits out every failure of the cluster, and returns only one that needs the operator.
 async fn follow(client: &ControlClient, path: &Path, mut version: u64) -> Failure {
-    let (mut saved, mut is_failing) = (Instant::now(), false);
+    let (mut saved, mut is_failing, mut device) = (Instant::now(), false, device_of(path));
     loop {
         sleep(if is_failing { RETRY_INTERVAL } else { POLL_INTERVAL }).await;
         let step = async {
             if is_failing || saved.elapsed() > AGE_MAX || client.get_map_of_nodes().await?.version > version {
-                let is_missing = !path.exists();
+                // A disk that was mounted by hand is declared nowhere.
+                if !path.exists() && device_of(path) != device {
+                    return Err(of_disk(
+                        path,
+                        Code::DiskNotMounted,
+                        "its disk is no longer mounted".to_owned(),
+                    ));
+                }
                 // Attempts that keep failing must not look like backups.
                 let follows = (!is_failing).then_some(true);
                 (version, saved) = (save(client, path, follows).await?, Instant::now());
-                if is_missing {
-                    note(format_args!(
-                        "warning: {} was missing, and is new; check that its disk is mounted",
-                        path.display()
-                    ));
-                }
+                device = device_of(path);
             }
             Ok::<_, Failure>(())
         };

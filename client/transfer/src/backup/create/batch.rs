@@ -157,7 +157,7 @@ impl<'a> Prepared<'a> {
             return Err(resolved.unsaved.pop().map_or(BackupError::NothingSelected.into(), |one| one.cause));
         }
         let (place, monitor_copy) = (batch.options.place.clone(), monitor.clone());
-        let repository = unblocked(move || Repository::open(&monitor_copy, &place)).await?;
+        let repository = unblocked(move || Repository::open_to_write(&monitor_copy, &place)).await?;
         let (sources, mut volumes, mut snapshots) = (resolved.sets.concat(), Vec::new(), Vec::new());
         for source in sources.iter().filter(|source| !resolved.guests.contains_key(*source)) {
             let found = async {

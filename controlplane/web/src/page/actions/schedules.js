@@ -60,6 +60,7 @@ async function fields(old) {
       present: old?.repository,
       isRequired: true,
     },
+    checkbox('new_repository', 'Begin a new repository there; an empty place needs that', '--new-repository'),
     {
       name: 'node',
       label: 'Node',
@@ -94,7 +95,6 @@ async function fields(old) {
     ofS3('access_key', 'Access key'),
     { name: 'secret_key', label: 'Secret key', type: 'password', hint: old && 'unchanged', present: '', isRare: true },
     ofS3('ca_bundle', 'File of certificates on the nodes'),
-    { ...checkbox('new_repository', 'Begin a further repository', '--new-repository'), isRare: true },
   ];
 }
 

@@ -1,0 +1,55 @@
+//! With the defaults, a backup neither goes to a bare mount point nor shows its data to others.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, chown};
+
+use xsan_protocol::error::Code;
+use xsan_tests::cluster::Cluster;
+
+use super::Repository;
+use crate::images::shell;
+
+const NODE_USER: u32 = 4711;
+
+/// Regression: a backup and a schedule succeeded for ever on the bare mount point of a disk in fstab.
+#[test]
+fn no_backup_begins_unasked_or_below_a_missing_disk() {
+    let cluster = Cluster::start_small(1).unwrap();
+    cluster.create_volume("vm", "4MiB", 1).unwrap();
+    let (repository, place) = Repository::empty_place(&cluster);
+    repository.run(&cluster, "schedule create nightly vm --node node-001");
+    let answer = repository.run_under(&[], &cluster, "schedule run nightly");
+    assert!(answer.exit_code == Some(1) && answer.stdout.contains("--new-repository"), "{answer:?}");
+    assert_eq!(fs::read_dir(&place).unwrap().count(), 0);
+    repository.run(&cluster, "schedule create nightly vm --node node-001 --new-repository --replace");
+    repository.run(&cluster, "schedule run nightly");
+    let repeated = repository.run(&cluster, "schedule create nightly vm --node node-001 --new-repository");
+    assert_eq!(repeated["changed"], false);
+
+    let prepare =
+        r#"mkdir -p disk/below; ln -s disk link; echo "LABEL=backups $PWD/disk ext4 nofail 0 0" > fstab"#;
+    shell(&cluster, prepare).succeeded().unwrap();
+    let with_fstab = |script: &str| {
+        shell(&cluster, &format!("unshare -m sh -ec 'mount --bind fstab /etc/fstab; {script}'"))
+    };
+    for line in ["backup create vm --new-repository -r link/below", "cluster backup link/below/state"] {
+        let refusal = with_fstab(&format!("xsan-cli {line}"));
+        refusal.refused_with(&[Code::DiskNotMounted], &["disk is not mounted", "/etc/fstab"]).unwrap();
+        with_fstab(&format!("mount -t tmpfs none disk; mkdir disk/below; xsan-cli {line}"))
+            .succeeded()
+            .unwrap();
+    }
+    assert_eq!(fs::read_dir(cluster.directory().join("disk/below")).unwrap().count(), 0);
+
+    // Regression: the user of a node could not read the points that root had added, and all could list them.
+    let (repository, place) = Repository::empty_place(&cluster);
+    chown(&place, Some(NODE_USER), None).unwrap();
+    repository.create(&cluster, " --new-repository");
+    for folder in [".xsan", "vm"].map(|name| place.join(name)) {
+        let files = fs::read_dir(&folder).unwrap().map(|entry| (entry.unwrap().path(), 0o600));
+        for (path, mode) in files.chain([(folder, 0o700)]) {
+            let found = fs::metadata(&path).unwrap();
+            assert_eq!((found.uid(), found.mode() & 0o777), (NODE_USER, mode), "{}", path.display());
+        }
+    }
+}
