@@ -150,6 +150,7 @@ fn guests_share_backing_files_isos_and_snapshots() {
 
     // Regression: the backup of a file that a guest writes lacked its backing file, or the overlay on top of it.
     let repository = tempfile::tempdir_in(cluster.directory()).unwrap();
+    crate::repositories::begin(repository.path());
     let save = |file: &str| {
         let points =
             cluster.cli_json(&["backup", "create", file, "-r", repository.path().to_str().unwrap()]).unwrap();

@@ -80,7 +80,8 @@ async fn each_point_is_restored(cluster: &Cluster, client: &ControlClient, place
     let recorder = Arc::new(Recorder::default());
     let (monitor, options) = (&Monitor::new(recorder.clone()), CreateOptions::new(["vm"], place.clone()));
     let first = cluster.fill(0, "vm", SIZE, 1).unwrap();
-    let full = backup::create(client, monitor, options.clone()).await.unwrap().remove(0).point;
+    let begins = CreateOptions { new_repository: true, ..options.clone() };
+    let full = backup::create(client, monitor, begins).await.unwrap().remove(0).point;
     assert!(full.base.is_none() && full.stored_bytes >= SIZE as u64, "{full:?}");
     recorder.check(Stage::BackUpVolume);
 

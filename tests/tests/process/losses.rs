@@ -123,6 +123,7 @@ fn damage_on_all_replicas_names_its_volume_and_outlasts_a_restart() -> Result<()
     ["vm", "other"].iter().try_for_each(|name| cluster.create_volume(name, "4MiB", 1))?;
     let mut content = cluster.fill(0, "vm", BLOCK, 1)?;
     let repository = tempfile::tempdir_in(cluster.directory())?.keep();
+    crate::repositories::begin(&repository);
     let backup = ["backup", "create", "vm", "--keep", "1", "--repository", repository.to_str().unwrap()];
     cluster.cli(&backup)?.succeeded()?;
     rot::wait_destaged(&cluster, "vm", 1)?;

@@ -150,7 +150,7 @@ fn one_survivor_of_three_gives_back_its_data_and_gets_new_nodes() {
 fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
     let mut cluster = Cluster::start_small(3).unwrap();
     let (file, repository) = (cluster.directory().join("object"), cluster.directory().join("backups"));
-    fs::create_dir(&repository).unwrap();
+    crate::repositories::begin(&repository);
     let backup = format!("--json backup create vm --repository {}", repository.display());
     let text = TEXT.repeat(BLOCK / TEXT.len());
     fs::write(&file, &text).unwrap();
@@ -212,7 +212,7 @@ fn data_of_a_node_that_was_given_up_is_not_passed_off_as_whole() {
 fn a_survivor_that_was_down_does_not_replace_a_newer_backup() {
     let mut cluster = Cluster::start_small(3).unwrap();
     let repository = cluster.directory().join("backups");
-    fs::create_dir(&repository).unwrap();
+    crate::repositories::begin(&repository);
     let backup = format!("backup create vm --keep 1 --repository {}", repository.display());
     cluster.create_volume("vm", "4MiB", 3).unwrap();
     cluster.fill(1, "vm", BLOCK, 1).unwrap();

@@ -143,7 +143,7 @@ class Trees(unittest.TestCase):
         repository.mkdir()
         fill(self.a)
         cli("file", "quota", f"{self.place}/in", "--files", "3")
-        first, before = cli("backup", "create", "home", "-r", repository)[0], picture(self.a)
+        first, before = cli("backup", "create", "home", "-r", repository, "--new-repository")[0], picture(self.a)
         with open(self.a / "in/deep/large", "r+b") as file:
             os.pwrite(file.fileno(), b"changed", MIB + 9)
         (self.a / "in/deep").rename(self.a / "in/moved")

@@ -53,7 +53,7 @@ fn round(Subject { sites, mount, hosts }: &Subject, number: usize) -> Result<()>
     write("c")?;
     let repository = cluster.directory().join(format!("backups{number}"));
     fs::create_dir(&repository)?;
-    run("backup schedule create b# c# --repository DIR/backups# --node node-002 --every 1d
+    run("backup schedule create b# c# --repository DIR/backups# --new-repository --node node-002 --every 1d
         backup schedule run b#
         backup schedule delete b#
         volume create --name d# --size 4MiB")?;

@@ -59,7 +59,7 @@ fn start(name_count: usize) -> Cluster {
             files.put(format!("/directory/{name}"), data, &PutFileOptions::default()).await.unwrap();
         }
     });
-    backup(&cluster, "create saved/ saved:").succeeded().unwrap();
+    backup(&cluster, "create saved/ saved: --new-repository").succeeded().unwrap();
     cluster
 }
 

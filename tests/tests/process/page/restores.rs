@@ -104,7 +104,13 @@ fn any_node_restores_the_points_of_a_schedule_and_undeletes_objects() -> Result<
         directory.display()
     );
     fs::write(&directory, "no directory")?;
-    ensure!(page.twice(&create, json!({ "volumes": ["vm", "home:", "photos/"], "keep": 5 })).is_null());
+    ensure!(
+        page.twice(
+            &create,
+            json!({ "volumes": ["vm", "home:", "photos/"], "keep": 5, "new_repository": true })
+        )
+        .is_null()
+    );
     ensure!(cluster.run("backup schedule run night").is_err());
     let health = cluster.cli(&["--json", "health"])?.stdout;
     let findings = serde_json::from_str::<Value>(&health)?;

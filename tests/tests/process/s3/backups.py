@@ -38,6 +38,9 @@ class Backups(OwnBuckets):
     def setUp(self):
         super().setUp()
         self.repository = pathlib.Path(tempfile.mkdtemp(dir=os.environ["HOME"]))
+        # A repository without points.
+        (self.repository / ".xsan").mkdir()
+        (self.repository / ".xsan" / os.urandom(6).hex()).touch()
         self.place = ["--repository", str(self.repository)]
 
     def save(self, *options):
@@ -196,7 +199,7 @@ class Backups(OwnBuckets):
     def test_a_wrong_repository_is_refused(self):
         s3.put_object(**self.at, Body=b"1")
         inside = ["--repository", f"s3://{self.bucket}/backups", "--endpoint", ENDPOINTS[0]]
-        self.fails(2, "create", self.bucket, *inside, env=os.environ | dict(zip(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], KEY)))
+        self.fails(2, "create", self.bucket, *inside, "--new-repository", env=os.environ | dict(zip(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], KEY)))
         old = self.save()["point"]
         self.assertEqual(self.save("--full", "--keep", "1")["deleted"], [old])
         shutil.rmtree(self.repository)

@@ -260,8 +260,10 @@ fn a_viewer_gets_no_data_and_a_tenant_no_foreign_name() {
 
     let repository = cluster.directory().to_str().unwrap().to_owned() + "/backups";
     fs::create_dir(&repository).unwrap();
-    let planned =
-        cluster.cli_as("viewer", &["backup", "create", NAME, "--repository", &repository, "--dry-run"]);
+    let planned = cluster.cli_as(
+        "viewer",
+        &["backup", "create", NAME, "--repository", &repository, "--new-repository", "--dry-run"],
+    );
     planned.unwrap().refused_with(&[xsan_protocol::error::Code::Denied], &[]).unwrap();
 
     // The answer does not show whether a foreign name exists.

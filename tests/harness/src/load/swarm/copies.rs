@@ -40,6 +40,12 @@ fn repository(cluster: &Cluster) -> String {
     format!("--repository {}", cluster.directory().join("backups").display())
 }
 
+/// The options of a command that may make the first backup.
+fn repository_to_write(cluster: &Cluster) -> Result<String> {
+    let is_empty = std::fs::read_dir(cluster.directory().join("backups"))?.next().is_none();
+    Ok(repository(cluster) + if is_empty { " --new-repository" } else { "" })
+}
+
 fn json(cluster: &Cluster, line: &str) -> Result<Value> {
     cluster.cli_json(&Vec::from_iter(line.split(' ')))
 }
@@ -50,14 +56,16 @@ impl Swarm {
         let sources = self
             .pick(&["--prefix app- --pool vms", "datastore --prefix app-", &one])
             .expect("there are three");
-        let line = format!("backup create {sources} --keep 2 {}", repository(self.here()));
+        let line = format!("backup create {sources} --keep 2 {}", repository_to_write(self.here())?);
         attempt(self.here(), &line).and_then(|is_done| self.note_points().map(|()| is_done))
     }
 
     fn run_schedule(&mut self) -> Result<bool> {
         let here = self.here();
-        let options =
-            format!("--prefix app- --pool vms --every 30d --keep 3 --node node-001 {}", repository(here));
+        let options = format!(
+            "--prefix app- --pool vms --every 30d --keep 3 --node node-001 {}",
+            repository_to_write(here)?
+        );
         let exists = !list(&json(here, "backup schedule list")?).is_empty();
         let exists = exists || attempt(here, &format!("backup schedule create nightly {options}"))?;
         // This also waits for the first backup of a new schedule.
