@@ -7,9 +7,11 @@ use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::with_remedy;
+use xsan_protocol::map::Volume;
+use xsan_protocol::objects::is_internal;
 use xsan_protocol::proto::backup_command::Step;
 use xsan_protocol::proto::{
-    BackupCommand, BackupPlan, BackupSchedule, ListBackupSchedulesReply, SetBackupScheduleRequest,
+    BackupCommand, BackupPlan, BackupSchedule, ListBackupSchedulesReply, SetBackupScheduleRequest, StoreKind,
 };
 
 use super::buckets::newest;
@@ -78,12 +80,48 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the plan as the cluster will store it.
+/// Refuses a plan that would now save an encrypted source without encryption. Each backup checks that again.
+fn check_secrecy(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
+    if !plan.passphrase.is_empty() || plan.allow_unencrypted != Some(false) {
+        return Ok(());
+    }
+    let (map, catalog) = (state.map(), state.catalog());
+    let is_of_guest = |volume: &Volume| {
+        state.guests().of(volume.id).any(|guest| {
+            plan.guests
+                .iter()
+                .any(|name| [BackupPlan::ALL_GUESTS, guest.name(), &guest.uuid].contains(&name.as_str()))
+        })
+    };
+    let volumes = map.volumes.writable().filter(|volume| {
+        map.pools[&state.destination(volume)].encrypted
+            && !is_internal(&volume.name)
+            && (plan.covers(&volume.name) || is_of_guest(volume))
+    });
+    let stores = catalog.stores.iter().filter(|store| !store.is_snapshot() && state.is_encrypted(store));
+    let in_stores = stores.flat_map(|store| {
+        let buckets = catalog.buckets_in(store.id).map(|bucket| format!("{}/", bucket.name));
+        buckets.chain((store.kind() == StoreKind::Files).then(|| format!("{}:", store.name)))
+    });
+    let mut sources =
+        volumes.map(|volume| volume.name.clone()).chain(in_stores.filter(|name| plan.covers(name)));
+    let Some(source) = sources.next() else { return Ok(()) };
+    let (code, object) = (Code::BackupUnencrypted, format!("backup schedule {}", plan.name));
+    let message = format!("{object}: {source} is encrypted, and its points would not be");
+    Err(ApiError::Refused(Refusal { code, object, message }))
+}
+
+/// Gives a plan the values that its request has left to the cluster.
 fn completed(state: &ClusterState, mut plan: BackupPlan, replaces: bool) -> BackupPlan {
     let old = state.backup_schedule(&plan.name).ok().and_then(|schedule| schedule.plan.as_ref());
     // The first backup has used up this option. The same command must still count as a repetition.
     if let Some(old) = old.filter(|_| !replaces) {
         plan.new_repository &= old.new_repository;
+    }
+    let kept = old.map_or(Some(false), |old| old.allow_unencrypted);
+    // Only a replacement gives a schedule of an earlier release this setting.
+    if plan.allow_unencrypted.is_none() || kept.is_none() && !replaces {
+        plan.allow_unencrypted = kept;
     }
     plan
 }
@@ -94,8 +132,10 @@ pub async fn set(context: &Context, request: SetBackupScheduleRequest) -> Answer
         context.guests.await_records().await;
     }
     let state = context.current().await?;
-    let plan = completed(&state, plan, replaces);
+    let mut plan = completed(&state, plan, replaces);
     check(&state, &plan)?;
+    check_secrecy(&state, &plan)?;
+    plan.allow_unencrypted.take_if(|_| state.feature_level() < FeatureLevel::SAFE_DEFAULTS);
     let (name, old) = (plan.name.clone(), state.backup_schedule(&plan.name).ok());
     if !replaces && old.is_some_and(|old| old.plan.as_ref() != Some(&plan)) {
         let object = format!("backup schedule {name}");

@@ -59,6 +59,7 @@ fn batch(plan: BackupPlan, surroundings: &Surroundings) -> Batch {
         chain_max: u16::try_from(plan.chain_max).unwrap_or(u16::MAX),
         keep: NonZero::new(plan.keep),
         new_repository: plan.new_repository,
+        allow_unencrypted: plan.allow_unencrypted != Some(false),
         temporary_directory: surroundings.data_dir.clone(),
         ..CreateOptions::new(plan.volumes, place)
     };
@@ -129,6 +130,11 @@ pub fn remedy(error: &TransferError, plan: &BackupPlan) -> String {
             )
         }
         (_, Code::RepositoryMissing | Code::RepositoryUnknown) => NEW.to_owned(),
+        (_, Code::BackupUnencrypted) => {
+            "repeat xsan-cli backup schedule create with --replace and --key-file; to store the data unencrypted, \
+            give --allow-unencrypted instead"
+                .to_owned()
+        }
         (_, Code::PassphraseNeeded) => {
             "give the schedule the passphrase of its points; to change that, first run \
             xsan-cli backup create --full with the new one"

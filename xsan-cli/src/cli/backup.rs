@@ -178,6 +178,9 @@ pub struct CreateOptions {
     /// Begin a repository in an empty place, or use one that this cluster does not know. Give it once, and not in a script that repeats
     #[arg(long)]
     new_repository: bool,
+    /// Without --key-file, also save encrypted sources. Their data is then READABLE in the repository
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// Change nothing. Only show what would be copied, and which points and snapshots would be deleted
     #[arg(long)]
     dry_run: bool,
@@ -238,6 +241,7 @@ async fn create(client: &ControlClient, given: CreateOptions, as_json: bool) -> 
         keep: given.keep.and_then(NonZero::new),
         adopt: given.adopt,
         new_repository: given.new_repository,
+        allow_unencrypted: given.allow_unencrypted,
         temporary_directory: std::env::temp_dir(),
     };
     let selection = backup::Selection { guests, ..patterns.into() };

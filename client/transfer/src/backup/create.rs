@@ -57,6 +57,8 @@ pub struct CreateOptions {
     pub adopt: bool,
     /// Begin a repository, or use one that this cluster does not know. Set it for one backup only.
     pub new_repository: bool,
+    /// Save encrypted sources although the place has no passphrase.
+    pub allow_unencrypted: bool,
     /// Holds the tree of a file system or bucket until its data is saved.
     pub temporary_directory: PathBuf,
 }
@@ -74,6 +76,7 @@ impl CreateOptions {
             keep: None,
             adopt: false,
             new_repository: false,
+            allow_unencrypted: false,
             temporary_directory: "/tmp".into(),
         }
     }

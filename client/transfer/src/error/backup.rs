@@ -18,6 +18,8 @@ pub enum BackupError {
     /// A further point could replace the last good one. Only a full backup is allowed.
     #[error("{}: {loss}", describe(volume))]
     LostData { volume: String, loss: Loss },
+    #[error("{}: it is encrypted, and its point would not be", describe(volume))]
+    Unencrypted { volume: String },
     #[error("volume {volume}: it exists, and a restore never replaces a volume")]
     VolumeExists { volume: String },
     #[error("file system {name}: it exists, and a restore never replaces a file system")]
@@ -77,6 +79,7 @@ impl BackupError {
             | Self::SnapshotDeleted { .. }
             | Self::PolicyMissing { .. }
             | Self::SavedPolicyMissing { .. } => Code::NotFound,
+            Self::Unencrypted { .. } => Code::BackupUnencrypted,
             Self::LostData { .. } => Code::ContentDiffers,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::FileSystemExists { .. } | Self::BucketExists { .. } => Code::AlreadyExists,
@@ -90,7 +93,9 @@ impl BackupError {
             Self::PoolMissing { pool } => format!("libvirt pool {pool}"),
             Self::NothingSelected => "selection".to_owned(),
             Self::SnapshotDeleted { snapshot } => format!("snapshot {snapshot}"),
-            Self::LostData { volume, .. } | Self::OnlyForBuckets { volume } => describe(volume),
+            Self::LostData { volume, .. }
+            | Self::Unencrypted { volume }
+            | Self::OnlyForBuckets { volume } => describe(volume),
             Self::VolumeExists { volume } | Self::TemplateUnsaved { volume } => format!("volume {volume}"),
             Self::Guest { guest, .. } | Self::InTheWay { guest, .. } => format!("guest {guest}"),
             Self::FileSystemExists { name } | Self::FileSystemIncomplete { name, .. } => {

@@ -217,11 +217,12 @@ impl ClusterState {
         };
         match step {
             Step::Set(set) => {
-                let plan = set
+                let mut plan = set
                     .plan
                     .clone()
                     .filter(|plan| plan.name == command.name)
                     .ok_or(CommandError::Field { field: "plan" })?;
+                plan.allow_unencrypted.take_if(|_| self.feature_level() < FeatureLevel::SAFE_DEFAULTS);
                 self.check_plan(&plan)?;
                 if set.replaces {
                     new.former.clear();

@@ -70,6 +70,7 @@ async fn set(mut action: Action, mut plan: BackupPlan, replaces: bool) -> Outcom
     counts.into_iter().try_for_each(|(field, into)| read(fields, field, into))?;
     read(fields, "all", &mut plan.all)?;
     read(fields, "new_repository", &mut plan.new_repository)?;
+    plan.allow_unencrypted = fields.optional("allow_unencrypted")?;
     read(fields, "every_ms", &mut plan.every_ms)?;
     read(fields, "at_ms", &mut plan.phase_ms)?;
     if was_usual || plan.late_after_ms <= plan.every_ms {

@@ -179,6 +179,7 @@ type Schedule = Backup &
     node: string | null;
     keep: Maybe;
     unsaved: string[];
+    allow_unencrypted: boolean;
     is_encrypted: boolean;
   };
 type SourceKind = 'volume' | 'file system' | 'bucket' | 'guest';

@@ -25,6 +25,7 @@ pub async fn schedule(caller: Caller, Query(Named { name }): Query<Named>) -> An
         (view["at_ms"], view["chain_max"]) = (plan.phase_ms.into(), plan.chain_max.into());
         (view["endpoint"], view["region"]) = (plan.endpoint.into(), plan.region.into());
         (view["access_key"], view["ca_bundle"]) = (plan.access_key.into(), plan.ca_bundle.into());
+        view["allow_unencrypted"] = (plan.allow_unencrypted != Some(false)).into();
         view["unsaved"] = Value::from_iter(caller.context.handle.state().unsaved_namesakes(one));
         view
     });

@@ -2,9 +2,12 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
 
+use serde_json::Value;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::Cluster;
+use xsan_tests::cluster::node::NodeOptions;
 
 use super::Repository;
 use crate::images::shell;
@@ -52,4 +55,45 @@ fn no_backup_begins_unasked_or_below_a_missing_disk() {
             assert_eq!((found.uid(), found.mode() & 0o777), (NODE_USER, mode), "{}", path.display());
         }
     }
+}
+
+/// Regression: the backup of an encrypted volume was plain.
+#[test]
+fn encrypted_data_reaches_a_repository_unencrypted_only_on_request() {
+    let configure = |config: &mut Value, _: &Path| config["storage"]["key_command"] = "printf %032d 1".into();
+    let cluster = Cluster::start_with(1, NodeOptions { configure, ..NodeOptions::small() }).unwrap();
+    let (repository, place) = Repository::directory(&cluster);
+    cluster.create_volume("open", "4MiB", 1).unwrap();
+    repository.run(&cluster, "schedule create all --all --node node-001");
+    repository.run(&cluster, "schedule run all");
+    let create = "xsan-cli policy create secret --replica-count 1 --encrypted; echo words > key
+        xsan-cli volume create vm --size 4MiB --policy secret
+        xsan-cli bucket create photos --policy secret; xsan-cli fs create home --policy secret";
+    shell(&cluster, create).succeeded().unwrap();
+
+    let refusal = |line: &str| {
+        let answer = repository.run_under(&[], &cluster, line);
+        let text = format!("{answer:?}");
+        assert!(
+            answer.exit_code == Some(1) && text.contains("is encrypted") && text.contains("--key-file"),
+            "{line}: {text}"
+        );
+    };
+    for source in ["vm", "photos/", "home:", "--all"] {
+        refusal(&format!("create {source}"));
+        refusal(&format!("schedule create new {source} --node node-001"));
+    }
+    refusal("create open vm --full");
+    refusal("schedule run all");
+    assert_eq!(
+        fs::read_dir(&place).unwrap().count(),
+        2,
+        "only the identity and the open volume have folders"
+    );
+
+    let key = cluster.directory().join("key").display().to_string();
+    assert_eq!(repository.run(&cluster, &format!("create home: --key-file {key}"))[0]["is_encrypted"], true);
+    assert_eq!(repository.run(&cluster, "create open vm --allow-unencrypted")[1]["is_encrypted"], false);
+    repository.run(&cluster, "schedule create all vm photos/ --node node-001 --allow-unencrypted --replace");
+    repository.run(&cluster, "schedule run all");
 }

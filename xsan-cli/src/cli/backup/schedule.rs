@@ -83,6 +83,9 @@ pub struct CreateOptions {
     /// Let the first backup begin a repository in an empty place, or use one that this cluster does not know
     #[arg(long)]
     new_repository: bool,
+    /// Without --key-file, also save encrypted sources. Their data is then READABLE in the repository
+    #[arg(long)]
+    allow_unencrypted: bool,
     /// Replace the schedule of this name
     #[arg(long)]
     replace: bool,
@@ -121,6 +124,7 @@ async fn plan(client: &ControlClient, mut given: CreateOptions) -> Result<Backup
         keep: given.keep.unwrap_or_default(),
         chain_max: given.chain_max.into(),
         new_repository: given.new_repository,
+        allow_unencrypted: Some(given.allow_unencrypted),
         passphrase: passphrase.unwrap_or_default(),
         repository,
         ..BackupPlan::default()
@@ -156,6 +160,7 @@ pub async fn differences(client: &ControlClient, command: &ScheduleCommand) -> R
     let mut all = client.list_backup_schedules().await?.schedules.into_iter();
     let present = all.find(|one| one.name() == asked.name).unwrap_or_default();
     let own = present.plan.unwrap_or_default();
+    // A schedule of an earlier release lacks `allow_unencrypted`, and so does not differ in it.
     let fields = |plan: &BackupPlan, is_encrypted: bool| {
         serde_json::json!({
             "volumes": plan.volumes, "guests": plan.guests, "pools": plan.pools, "prefixes": plan.prefixes,
@@ -164,6 +169,7 @@ pub async fn differences(client: &ControlClient, command: &ScheduleCommand) -> R
             "keep": plan.keep, "keep_daily": plan.keep_daily, "keep_weekly": plan.keep_weekly,
             "keep_monthly": plan.keep_monthly, "endpoint": plan.endpoint, "region": plan.region,
             "ca_bundle": plan.ca_bundle, "access_key": plan.access_key, "is_encrypted": is_encrypted,
+            "allow_unencrypted": own.allow_unencrypted.and(plan.allow_unencrypted),
         })
     };
     let mut found =

@@ -1,6 +1,8 @@
 //! The backup of a whole selection: it checks the repository once, and then saves one set after the other.
 //!
-//! Invariant: a set that fails stops no other, unless the user has interrupted it.
+//! Invariants
+//! - A set that fails stops no other, unless the user has interrupted it.
+//! - No data of an encrypted source reaches the repository unencrypted, unless the user has allowed that.
 
 use xsan_client::ControlClient;
 use xsan_protocol::error::Code;
@@ -211,7 +213,24 @@ impl<'a> Prepared<'a> {
         })
     }
 
+    /// Refuses a set that has an encrypted source, if its points would be plain.
+    async fn check_secrecy(&self, set: &[String]) -> Result<(), TransferError> {
+        if self.repository.passphrase.is_some() || self.batch.options.allow_unencrypted {
+            return Ok(());
+        }
+        let policies = self.client.list_policies().await?.into_iter().filter_map(|status| status.policy);
+        let encrypted = Vec::from_iter(policies.filter(|policy| policy.encrypted).map(|policy| policy.name));
+        for source in set.iter().filter(|source| !encrypted.is_empty() && source::guest(source).is_none()) {
+            let volume = source::status(self.client, source).await?.volume;
+            if volume.is_some_and(|volume| encrypted.contains(&volume.policy)) {
+                return Err(BackupError::Unencrypted { volume: source.clone() }.into());
+            }
+        }
+        Ok(())
+    }
+
     async fn run(&self, set: &[String], is_dry: bool) -> Result<Run<'_>, TransferError> {
+        self.check_secrecy(set).await?;
         let Batch { options, calendar, schedule, .. } = &self.batch;
         let (repository, volumes) = (self.repository.clone(), set.to_vec());
         let below = self.resolved.chains.templates_below(set);

@@ -95,6 +95,11 @@ async function fields(old) {
     ofS3('access_key', 'Access key'),
     { name: 'secret_key', label: 'Secret key', type: 'password', hint: old && 'unchanged', present: '', isRare: true },
     ofS3('ca_bundle', 'File of certificates on the nodes'),
+    {
+      ...checkbox('allow_unencrypted', 'Without a passphrase, save encrypted data unencrypted', undefined),
+      present: `${old?.allow_unencrypted ?? false}`,
+      isRare: true,
+    },
   ];
 }
 
@@ -112,6 +117,7 @@ function command(name, typed) {
     ...names(typed.prefixes).flatMap((prefix) => ['--prefix', prefix]),
     ...(typed.all === 'true' ? ['--all'] : []),
     ...['--repository', typed.repository || 'REPOSITORY'],
+    ...(typed.allow_unencrypted === 'true' ? ['--allow-unencrypted'] : []),
     ...option('--endpoint', typed.endpoint),
     ...option('--node', typed.node, ANY),
     ...option('--every', typed.every_ms, '1d'),
