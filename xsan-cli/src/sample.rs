@@ -74,6 +74,7 @@ pub fn cluster_status() -> ClusterStatusReply {
         fragment_bytes: 0,
         usable: Vec::new(),
         merge_backlog: 0,
+        agreed_unix_ms: None,
         cluster_id: "xsan-cluster-001".into(),
         map_version: 42,
         leader: 1,

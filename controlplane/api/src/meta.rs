@@ -48,7 +48,7 @@ pub async fn serve(listener: UnixListener, context: Context) {
 }
 
 /// Returns the times that most of `voter_count` voters have reached, and have not passed.
-fn agreed(mut times: Vec<u64>, voter_count: usize) -> Option<proto::Clocks> {
+pub(crate) fn agreed(mut times: Vec<u64>, voter_count: usize) -> Option<proto::Clocks> {
     times.sort_unstable();
     let unpassed_unix_ms = *times.get(voter_count / 2)?;
     Some(proto::Clocks { reached_unix_ms: times[times.len() - 1 - voter_count / 2], unpassed_unix_ms })

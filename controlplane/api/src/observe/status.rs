@@ -295,6 +295,7 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         saved_bytes: statuses.iter().flat_map(|node| &node.stores).map(|store| store.saved_bytes).sum(),
         fragment_bytes: keepers::fragment_bytes(survey),
         usable: fit::usable_space(survey),
+        agreed_unix_ms: agreed_unix_ms(survey),
         merge_backlog: survey
             .answers
             .values()
@@ -315,6 +316,12 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
     };
     status.findings = health::findings(survey, &status);
     status
+}
+
+fn agreed_unix_ms(survey: &Survey) -> Option<u64> {
+    let voters = Vec::from_iter(survey.state.map().nodes.values().filter(|node| node.voter));
+    let times = voters.iter().filter_map(|node| Some(survey.answers.get(&node.id)?.status.unix_ms));
+    Some(crate::meta::agreed(times.collect(), voters.len())?.reached_unix_ms)
 }
 
 fn counts(survey: &Survey) -> proto::GroupCounts {
