@@ -3,7 +3,7 @@
 //! - `repository` stores files, by `directory` or in a bucket by `s3`. They block, so they run on other threads.
 //! - `point` is the format: one state of a volume, as the changes since an earlier point. `packing` compresses and encrypts it.
 //! - `selection` finds the sources, also for `snapshots`. `identity` decides whether a place has the right repository.
-//! - `prune` chooses the points that expire.
+//! - `prune` chooses the points that expire, by the time of `clock`.
 //! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
 //! - `files` and `buckets` have the formats of those, on top of `chunks`.
 //! - `guests` saves the definition of a guest beside its volumes, and restores them together.
@@ -12,6 +12,7 @@
 
 mod buckets;
 mod chunks;
+mod clock;
 mod create;
 mod delete;
 mod directory;

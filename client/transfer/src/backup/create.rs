@@ -20,6 +20,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::{Durability, SnapshotStatus, TaskKind, Volume, VolumeStatus};
 
 use super::chunks::Target;
+use super::clock::Clock;
 use super::identity::{Identity, SnapshotName};
 use super::packing::{Passphrase, Seal};
 use super::point::{Catalog, FORMAT, Maker, OwnValues, PartWriter, Point, Ties};
@@ -124,6 +125,8 @@ struct Run<'a> {
     client: &'a ControlClient,
     monitor: &'a Monitor,
     cluster: String,
+    clock: Clock,
+    begun_unix_ms: u64,
     repository: Repository,
     identity: Identity,
     options: CreateOptions,
@@ -235,7 +238,7 @@ impl Run<'_> {
     async fn foresee(&self) -> Result<Vec<Planned>, TransferError> {
         let (mut catalog, points) = self.next_points().await?;
         source::check_snapshots(self.client, &self.snapshot_names()).await?;
-        let now_unix_ms = super::now_unix_ms();
+        let now_unix_ms = self.clock.now_unix_ms();
         let points = Vec::from_iter(
             points
                 .into_iter()
@@ -455,7 +458,10 @@ impl Run<'_> {
         let point = Point {
             backing,
             missing,
-            created_unix_ms: entry(own).created_unix_ms.max(point.created_unix_ms),
+            created_unix_ms: self
+                .clock
+                .checked(entry(own).created_unix_ms, self.begun_unix_ms)
+                .max(point.created_unix_ms),
             size_bytes: entry(own).size_bytes,
             content_id: id(own.content_id),
             ..point

@@ -41,11 +41,8 @@ fn tag(maker: &Maker) -> Option<String> {
 }
 
 /// Returns an id such as `20261121-043000-7c1e`.
-pub fn new_point_id() -> String {
-    point_id_at(UtcDateTime::now())
-}
-
-pub fn point_id_at(now: UtcDateTime) -> String {
+pub fn point_id_at(unix_ms: u64) -> String {
+    let now = UtcDateTime::from_unix_timestamp((unix_ms / 1000).cast_signed()).unwrap_or(UtcDateTime::MAX);
     let (year, month, day) = (now.year(), u8::from(now.month()), now.day());
     let (hour, minute, second) = now.as_hms();
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{:04x}", random::number() as u16)

@@ -8,9 +8,10 @@ use xsan_protocol::error::Code;
 use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{CreateBucketRequest, Durability, TaskKind};
 
+use super::clock::Clock;
 use super::point::{Catalog, OwnValues, Point, exists, marking};
 use super::repository::{Place, Repository};
-use super::{buckets, files, guests, now_unix_ms, source};
+use super::{buckets, files, guests, source};
 use crate::error::TransferError;
 use crate::error::backup::{BackupError, Damage, RepositoryError};
 use crate::job::{self, Job, unblocked};
@@ -71,11 +72,13 @@ pub async fn restore(
     monitor: &Monitor,
     options: RestoreOptions,
 ) -> Result<Restored, TransferError> {
-    let (repository, chain, lacks) = open_chain(client, monitor, &options).await?;
+    let status = client.cluster_status().await?;
+    let clock = Clock::of(&status);
+    let (repository, chain, lacks) = open_chain(monitor, &options, status.cluster_id).await?;
     let point = chain.last().expect("a chain has its point");
     // The future is large, and a caller's debug build copies it on the stack.
     let work = Box::pin(restore_chain(client, monitor, &repository, &chain, &options));
-    let name = while_reading(monitor, &repository, point, work).await?;
+    let name = while_reading(monitor, clock, &repository, point, work).await?;
     Ok(Restored { name, point: PointInfo::of(point), lacks })
 }
 
@@ -102,7 +105,8 @@ pub fn plan_restore<'a>(
         if source::guest(&options.volume).is_some() {
             return guests::plan_restore(client, monitor, options).await;
         }
-        let (repository, chain, _) = open_chain(client, monitor, &options).await?;
+        let cluster = client.cluster_status().await?.cluster_id;
+        let (repository, chain, _) = open_chain(monitor, &options, cluster).await?;
         let point = chain.last().expect("a chain has its point");
         let name = options.name.as_deref().unwrap_or(&point.volume);
         let continues = match SourceKind::of(&point.volume) {
@@ -122,12 +126,11 @@ pub fn plan_restore<'a>(
 
 /// Returns the repository, the points to apply, and the volumes that the last one lacks.
 async fn open_chain(
-    client: &ControlClient,
     monitor: &Monitor,
     options: &RestoreOptions,
+    cluster: String,
 ) -> Result<(Repository, Vec<Point>, Vec<String>), TransferError> {
     let (own_monitor, wanted) = (monitor.clone(), options.clone());
-    let cluster = client.cluster_status().await?.cluster_id;
     let (repository, (chain, lacks)) = unblocked(move || {
         let repository = Repository::open(&own_monitor, &wanted.place)?;
         find_chain(&own_monitor, &repository, &wanted, &cluster).map(|found| (repository, found))
@@ -147,11 +150,12 @@ async fn open_chain(
 /// Keeps `--keep` from deleting a point during the work.
 pub async fn while_reading<T>(
     monitor: &Monitor,
+    clock: Clock,
     repository: &Repository,
     point: &Point,
     work: impl Future<Output = Result<T, TransferError>>,
 ) -> Result<T, TransferError> {
-    let (mark, repository) = (mark_reading(monitor, repository, point).await, repository.clone());
+    let (mark, repository) = (mark_reading(monitor, clock, repository, point).await, repository.clone());
     let result = match check_unexpired(&repository, point).await {
         Ok(()) => work.await,
         Err(cause) => Err(cause),
@@ -296,8 +300,13 @@ async fn fill(
 /// Writes the file that keeps other backups from deleting a point, and returns its name.
 ///
 /// A repository that can only be read is no reason to refuse a restore.
-async fn mark_reading(monitor: &Monitor, repository: &Repository, point: &Point) -> Option<String> {
-    let (repository, file) = (repository.clone(), point.reading_file(now_unix_ms()));
+async fn mark_reading(
+    monitor: &Monitor,
+    clock: Clock,
+    repository: &Repository,
+    point: &Point,
+) -> Option<String> {
+    let (repository, file) = (repository.clone(), point.reading_file(clock.now_unix_ms()));
     let unprotected = |cause: &TransferError| {
         monitor.note(format_args!("a backup with --keep may delete this point during the restore: {cause}"));
     };

@@ -10,7 +10,8 @@ use xsan_protocol::grpc::Boxed;
 
 use super::{CreateOptions, Plan, Run, Saved, entry};
 use crate::backup::Calendar;
-use crate::backup::identity::{Identity, new_point_id};
+use crate::backup::clock::Clock;
+use crate::backup::identity::{Identity, point_id_at};
 use crate::backup::point::{Catalog, Maker, Point, sealed_throughout};
 use crate::backup::repository::Repository;
 use crate::backup::selection::{Resolved, Selection, Unsaved, is_missing, resolve};
@@ -138,6 +139,7 @@ struct Prepared<'a> {
     batch: Batch,
     resolved: Resolved,
     cluster: String,
+    clock: Clock,
     repository: Repository,
     identity: Identity,
     /// The id of all points, if sets build on each other.
@@ -184,7 +186,8 @@ impl<'a> Prepared<'a> {
             }
         }
         client.learn_addresses().await?;
-        let cluster = client.cluster_status().await?.cluster_id;
+        let status = client.cluster_status().await?;
+        let (clock, cluster) = (Clock::of(&status), status.cluster_id);
         snapshots.extend(source::snapshots_of_backups(client).await?);
         let snapshots = Vec::from_iter(snapshots.iter().map(|one| entry(one).name));
         let (reader, own, monitor_copy) = (repository.clone(), cluster.clone(), monitor.clone());
@@ -199,13 +202,14 @@ impl<'a> Prepared<'a> {
             Ok::<_, TransferError>(identity)
         })
         .await?;
-        let common_id = (!resolved.chains.templates.is_empty()).then(new_point_id);
+        let common_id = (!resolved.chains.templates.is_empty()).then(|| point_id_at(clock.now_unix_ms()));
         Ok(Self {
             client,
             monitor,
             batch,
             resolved,
             cluster,
+            clock,
             repository,
             identity,
             common_id,
@@ -244,6 +248,8 @@ impl<'a> Prepared<'a> {
             client: self.client,
             monitor: self.monitor,
             cluster: self.cluster.clone(),
+            clock: self.clock,
+            begun_unix_ms: self.clock.now_unix_ms(),
             repository: self.repository.clone(),
             identity: self.identity.clone(),
             options: CreateOptions { volumes: set.to_vec(), ..options.clone() },
@@ -252,7 +258,7 @@ impl<'a> Prepared<'a> {
             templates,
             members: [set, &below].concat(),
             earlier: unblocked(move || Catalog::read_volumes(&repository, &volumes)).await?,
-            id: self.common_id.clone().unwrap_or_else(new_point_id),
+            id: self.common_id.clone().unwrap_or_else(|| point_id_at(self.clock.now_unix_ms())),
             is_dry,
         })
     }

@@ -7,9 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
-use std::time::Duration;
 
-use time::UtcDateTime;
 use xsan_protocol::error::Code;
 
 use super::{Deletions, MAKER_IDLE_MS_MAX, Run, entry, guests_first};
@@ -17,7 +15,7 @@ use crate::backup::identity::{SnapshotName, point_id_at};
 use crate::backup::point::{Catalog, Maker, Point, delete_versions, exists};
 use crate::backup::prune::{Rule, Surplus, is_still_surplus, surplus};
 use crate::backup::repository::Repository;
-use crate::backup::{now_unix_ms, source};
+use crate::backup::source;
 use crate::error::TransferError;
 use crate::exact::is_upgraded;
 use crate::job::unblocked;
@@ -50,9 +48,14 @@ impl Cleanup {
 }
 
 /// Deletes the point of an overlay whose set has expired, unless a later point or a restore needs it.
-fn delete_if_unneeded(repository: &Repository, overlay: &str, id: &str) -> Result<(), TransferError> {
+fn delete_if_unneeded(
+    repository: &Repository,
+    overlay: &str,
+    id: &str,
+    now_unix_ms: u64,
+) -> Result<(), TransferError> {
     let catalog = Catalog::read(repository, Some(overlay))?;
-    let is_free = catalog.find(overlay, id).is_some_and(|point| !catalog.is_being_read(point, now_unix_ms()))
+    let is_free = catalog.find(overlay, id).is_some_and(|point| !catalog.is_being_read(point, now_unix_ms))
         && catalog.of(overlay).all(|later| later.base.as_deref() != Some(id));
     if is_free {
         catalog.delete(repository, overlay, id)?;
@@ -76,12 +79,11 @@ impl Run<'_> {
         let own = names.iter().position(|name| *name == self.snapshot_name(volume));
         // A later command may have deleted this one's snapshot.
         let earlier_count = own.unwrap_or(if self.is_dry { names.len() } else { 0 });
-        let taken_ms = |index: usize| entry(&snapshots[index]).created_unix_ms;
-        let now_ms = own.map_or_else(now_unix_ms, taken_ms);
+        let idle_before_ms = self.clock.reached_unix_ms().saturating_sub(MAKER_IDLE_MS_MAX);
+        let oldest = point_id_at(idle_before_ms);
         let mut plan = Cleanup { unfinished: catalog.unfinished(volume), ..Cleanup::default() };
         if source::guest(volume).is_some() {
             // No snapshot shows whether its backup still runs. The part is small, so it can stay for long.
-            let oldest = point_id_at(UtcDateTime::now() - Duration::from_millis(MAKER_IDLE_MS_MAX));
             plan.unfinished.retain(|id| *id < oldest);
         }
         for (index, name) in names.iter().enumerate() {
@@ -96,16 +98,21 @@ impl Run<'_> {
                                 .is_some_and(|point| !catalog.lacks(point).is_empty())
                     }
                 };
+            // One node has stamped the snapshot, and the id of its point has the time of the voters.
+            let is_idle = entry(&snapshots[index]).created_unix_ms < idle_before_ms && *taken.point < *oldest;
             let is_own = self.identity.is_of(&taken, &self.maker)
                 || catalog.find(volume, taken.point).is_some_and(|point| point.may_be_of(&self.maker))
-                || now_ms.saturating_sub(taken_ms(index)) >= MAKER_IDLE_MS_MAX;
+                || is_idle;
             if is_needless && is_own && index < earlier_count {
                 plan.snapshots.push(name.clone());
             } else {
                 plan.unfinished.remove(taken.point);
             }
         }
-        if let Some(new) = new.filter(|_| self.maker.newest_count().is_some()) {
+        if new.is_some() && self.maker.calendar.count() > 0 && !self.clock.is_agreed() {
+            self.monitor
+                .note(format_args!("no point of {volume} expires now, because the voters' time is unknown"));
+        } else if let Some(new) = new.filter(|_| self.maker.newest_count().is_some()) {
             let schedules = match catalog.of(volume).any(|point| point.maker.is_none()) {
                 true => self.schedules(volume, &names).await?,
                 false => Some(Vec::new()),
@@ -193,6 +200,7 @@ impl Run<'_> {
         }
         let (repository, identity, volume, new) =
             (self.repository.clone(), self.identity.clone(), volume.to_owned(), self.id.clone());
+        let clock = self.clock;
         unblocked(move || {
             let delete = || {
                 identity.check(&repository)?;
@@ -206,13 +214,13 @@ impl Run<'_> {
                 }
                 for id in plan.surplus.points {
                     catalog = catalog.read_again(&repository, &volume)?;
-                    if !is_still_surplus(&catalog, &volume, (&id, &new), now_unix_ms()) {
+                    if !is_still_surplus(&catalog, &volume, (&id, &new), clock.reached_unix_ms()) {
                         plan.surplus.expired_before = None;
                         continue;
                     }
                     let brought = catalog.find(&volume, &id).map(|point| point.ties.brought.clone());
                     for overlay in brought.iter().flatten().filter(|overlay| **overlay != volume) {
-                        delete_if_unneeded(&repository, overlay, &id)?;
+                        delete_if_unneeded(&repository, overlay, &id, clock.reached_unix_ms())?;
                     }
                     catalog.delete(&repository, &volume, &id)?;
                     done.surplus.points.push(id);

@@ -10,7 +10,7 @@ use xsan_protocol::proto::CapturedGuest;
 use super::Run;
 use crate::backup::guests::{Content, Image, Selected, definition, describe, refusal};
 use crate::backup::point::Point;
-use crate::backup::{now_unix_ms, source};
+use crate::backup::source;
 use crate::error::{About, TransferError};
 use crate::job::unblocked;
 use crate::overlay::HEAD_BYTES;
@@ -92,7 +92,7 @@ impl Run<'_> {
             self.monitor
                 .warn(format_args!("the point of {source} has a password, and no --key-file hides it"));
         }
-        let taken_unix_ms = saved.first().map_or_else(now_unix_ms, |first| first.created_unix_ms);
+        let taken_unix_ms = saved.first().map_or(self.begun_unix_ms, |first| first.created_unix_ms);
         let point = Point {
             volumes: images.iter().map(|image| image.volume.clone()).chain([source.to_owned()]).collect(),
             created_unix_ms: point.created_unix_ms.max(taken_unix_ms),

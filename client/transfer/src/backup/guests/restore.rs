@@ -17,6 +17,7 @@ use super::compare::has_content;
 use super::definition::{self, Target};
 use super::virsh::{Virsh, libvirt_uri};
 use super::{Content, Image, refusal};
+use crate::backup::clock::Clock;
 use crate::backup::packing::sha256;
 use crate::backup::point::{Point, marking};
 use crate::backup::repository::Repository;
@@ -104,7 +105,8 @@ async fn run(
     let host = client.only_at(None);
     options.volume = format!("{GUEST_MARK}{}", source::guest(&options.volume).unwrap_or(&options.volume));
     client.require_level(FeatureLevel::GUESTS, "--guest").await?;
-    let cluster = client.cluster_status().await?.cluster_id;
+    let status = client.cluster_status().await?;
+    let (clock, cluster) = (Clock::of(&status), status.cluster_id);
     let (own_monitor, wanted, own) = (monitor.clone(), options.clone(), cluster.clone());
     let (repository, point, content) = &unblocked(move || {
         let repository = Repository::open(&own_monitor, &wanted.place)?;
@@ -123,7 +125,8 @@ async fn run(
     let restore =
         Restore { client, monitor, repository, options: &options, point, content, name, uuid, is_dry };
     let work = Box::pin(restore.run(&host, libvirt_uri));
-    let guest = if is_dry { work.await } else { while_reading(monitor, repository, point, work).await };
+    let guest =
+        if is_dry { work.await } else { while_reading(monitor, clock, repository, point, work).await };
     Ok((guest?, content.definition.clone()))
 }
 
