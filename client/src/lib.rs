@@ -13,6 +13,7 @@ mod files;
 mod identity;
 pub mod mapping;
 mod objects;
+pub mod overlay;
 pub mod view;
 mod volume;
 

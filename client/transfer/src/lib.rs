@@ -50,7 +50,6 @@ mod location;
 pub mod mirror;
 mod monitor;
 pub mod mounts;
-mod overlay;
 mod pages;
 pub mod partial;
 mod properties;

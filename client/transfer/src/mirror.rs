@@ -11,6 +11,7 @@ use std::path::Path;
 use ring::digest::{Context, SHA256};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use xsan_client::overlay::{Need, find_in_pools, need_of};
 use xsan_client::{Change, ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
 use xsan_protocol::mirrors::MIRROR_OWNER;
 use xsan_protocol::proto::point_piece::Run;
@@ -20,7 +21,6 @@ use zstd::bulk::{Compressor, decompress};
 
 use crate::error::TransferError;
 use crate::job::unblocked;
-use crate::overlay::{Need, find_in_pools, need_of};
 use crate::pages::{BATCH_BYTES_MAX, Batch, Differences};
 
 /// The fastest level that still codes entropy.

@@ -3,6 +3,7 @@
 //! The export of a volume reads them from snapshots of the same moment as its own.
 //! The export of a snapshot is refused, because their content of that moment is unknown.
 
+use xsan_client::overlay::pool_file;
 use xsan_client::{ClientError, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 
@@ -11,7 +12,6 @@ use super::qemu::{Image, Info};
 use super::server::Server;
 use crate::error::image::ImageError;
 use crate::error::{About, TransferError};
-use crate::overlay::pool_file;
 
 /// `path`: the other file that the header of the snapshot `name` names.
 pub async fn check(client: &ControlClient, name: &str, path: &str) -> Result<(), TransferError> {

@@ -34,7 +34,7 @@ fn is_differencing_vhd(format: &str, head: &[u8]) -> bool {
 /// Whether the image has a data file or separate extents. Even `qemu-img info` may open these.
 pub fn has_data_elsewhere(format: &str, head: &[u8]) -> bool {
     match format {
-        "qcow2" => crate::overlay::has_data_file(head),
+        "qcow2" => xsan_client::overlay::has_data_file(head),
         // A sparse extent without capacity has only a descriptor.
         "vmdk" if head.starts_with(b"KDMV") => head.get(12..20).is_some_and(|capacity| capacity == [0; 8]),
         "vmdk" => !head.starts_with(b"COWD"),

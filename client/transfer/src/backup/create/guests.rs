@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use xsan_client::OpenVolume;
+use xsan_client::overlay::HEAD_BYTES;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::CapturedGuest;
 
@@ -13,7 +14,6 @@ use crate::backup::point::Point;
 use crate::backup::source;
 use crate::error::{About, TransferError};
 use crate::job::unblocked;
-use crate::overlay::HEAD_BYTES;
 
 /// The node waits a minute for the guest's agent, and then for the snapshots and their flush.
 const CAPTURE_WAIT: Duration = Duration::from_secs(150);

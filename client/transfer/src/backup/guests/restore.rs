@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xsan_client::overlay::{DATA_FILE, NoRoom, rebased};
 use xsan_client::{ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -29,7 +30,6 @@ use crate::error::backup::{BackupError, Damage};
 use crate::error::{About, TransferError};
 use crate::job::unblocked;
 use crate::monitor::Monitor;
-use crate::overlay::{DATA_FILE, rebased};
 use crate::saved::{GUEST_MARK, PointInfo};
 use crate::writer::{is_incomplete, when_closed};
 
@@ -337,7 +337,7 @@ impl Restore<'_> {
             }
             _ => path_of(base).unwrap_or_default(),
         };
-        rebased(&image.head, path).map_err(|()| {
+        rebased(&image.head, path).map_err(|NoRoom| {
             let problem = format!(
                 "the header of {} has no room for {base}; restore its volumes one by one",
                 image.volume

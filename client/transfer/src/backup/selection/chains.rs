@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
 use xsan_client::{ControlClient, OpenVolume};
 use xsan_protocol::proto::{CapturedGuest, HoldMode};
 
 use super::{Resolver, holds, is_closed, is_written};
 use crate::error::TransferError;
-use crate::overlay::{DATA_FILE, Need, find_in_pools, need_of};
 
 const HEADERS_AT_ONCE: usize = 8;
 /// A file that does not answer must not delay the others for long.
@@ -51,27 +51,14 @@ async fn read_need(
     let disk = OpenVolume::open(client, name).await?;
     let need = need_of(&disk).await;
     disk.close().await;
-    let path = match need? {
-        None => return Ok(None),
-        Some(Need::DataFile) => return Ok(Some((DATA_FILE.to_owned(), None))),
-        Some(Need::Backing(path)) => path,
-    };
-    Ok(Some((format!("its backing file {}", path.escape_debug()), find_in_pools(name, &path).await)))
-}
-
-/// Such a disk is always raw.
-fn is_disk_of_proxmox(file: &str) -> bool {
-    let rest =
-        file.strip_prefix("vm-").or(file.strip_prefix("base-")).and_then(|rest| rest.split_once("-disk-"));
-    rest.is_some_and(|(guest, disk)| guest.parse::<u32>().is_ok() && disk.parse::<u32>().is_ok())
+    let Some(need) = need? else { return Ok(None) };
+    let file = if let Need::Backing(path) = &need { find_in_pools(name, path).await } else { None };
+    Ok(Some((need.describe(), file)))
 }
 
 impl Chains {
     fn may_be_overlay(&self, source: &str) -> bool {
-        let Some((_, file)) = source.split_once('/').filter(|(_, file)| !file.is_empty()) else {
-            return false;
-        };
-        !self.is_raw.get(source).copied().unwrap_or_else(|| is_disk_of_proxmox(file))
+        self.is_raw.get(source).map_or_else(|| may_be_image(source), |is_raw| !is_raw && source.contains('/'))
     }
 
     /// All volumes that these sources build on.

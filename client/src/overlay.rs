@@ -6,11 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use xsan_client::Readable;
+use tokio::task::spawn_blocking;
 use xsan_protocol::units::SECTOR_SIZE;
 
-use crate::error::TransferError;
-use crate::job::unblocked;
+use crate::volume::{Readable, VolumeError};
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
 /// The limit of QEMU.
@@ -31,6 +30,28 @@ pub enum Need {
     DataFile,
 }
 
+impl Need {
+    /// The words for it in a point, or in a refusal.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Backing(path) => format!("its backing file {}", path.escape_debug()),
+            Self::DataFile => DATA_FILE.to_owned(),
+        }
+    }
+}
+
+/// The header of an overlay has no room for another name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NoRoom;
+
+/// Whether a volume is a file of a pool, and its name allows an image. The disks of Proxmox are always raw.
+pub fn may_be_image(volume: &str) -> bool {
+    let Some((_, file)) = volume.split_once('/').filter(|(_, file)| !file.is_empty()) else { return false };
+    let rest =
+        file.strip_prefix("vm-").or(file.strip_prefix("base-")).and_then(|rest| rest.split_once("-disk-"));
+    !rest.is_some_and(|(guest, disk)| guest.parse::<u32>().is_ok() && disk.parse::<u32>().is_ok())
+}
+
 /// The offset and the length of the backing file's name. `None`: the image is no qcow2, or has none.
 fn name_in(head: &[u8]) -> Option<(u64, u64)> {
     let offset = u64::from_be_bytes(*head.strip_prefix(b"QFI\xfb")?.get(4..)?.first_chunk()?);
@@ -39,20 +60,18 @@ fn name_in(head: &[u8]) -> Option<(u64, u64)> {
 }
 
 /// Returns the beginning of an overlay with another backing file, if that differs. `rename` gets the present path.
-///
-/// `Err`: the new name does not fit.
-pub fn rebased(head: &[u8], rename: impl FnOnce(&str) -> String) -> Result<Option<Vec<u8>>, ()> {
-    let (offset, length) = name_in(head).ok_or(())?;
-    let start = usize::try_from(offset).map_err(drop)?;
-    let old = head.get(start..).and_then(|rest| rest.get(..length as usize)).ok_or(())?;
+pub fn rebased(head: &[u8], rename: impl FnOnce(&str) -> String) -> Result<Option<Vec<u8>>, NoRoom> {
+    let (offset, length) = name_in(head).ok_or(NoRoom)?;
+    let start = usize::try_from(offset).map_err(|_| NoRoom)?;
+    let old = head.get(start..).and_then(|rest| rest.get(..length as usize)).ok_or(NoRoom)?;
     let new = rename(&String::from_utf8_lossy(old));
     if new.as_bytes() == old {
         return Ok(None);
     }
     // The name ends the first cluster's content, and tables may begin in the second one.
-    let cluster_bits = u32::from_be_bytes(*head.get(20..).and_then(<[u8]>::first_chunk).ok_or(())?);
+    let cluster_bits = u32::from_be_bytes(*head.get(20..).and_then(<[u8]>::first_chunk).ok_or(NoRoom)?);
     if start + new.len() > head.len().min(1 << cluster_bits.min(21)) || new.len() as u64 > NAME_BYTES_MAX {
-        return Err(());
+        return Err(NoRoom);
     }
     let mut head = head.to_vec();
     head[start..][..length as usize].fill(0);
@@ -67,7 +86,7 @@ pub fn has_data_file(head: &[u8]) -> bool {
 }
 
 /// Reads the header of a volume.
-pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, TransferError> {
+pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> {
     if disk.size_bytes() == 0 {
         return Ok(None);
     }
@@ -86,7 +105,7 @@ pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, TransferError
 /// The name that the backing file of the volume `above` has, if it is in a pool.
 pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
     let (above, path) = (above.to_owned(), path.to_owned());
-    tokio::time::timeout(PATH_WAIT, unblocked(move || pool_file(&above, &path))).await.ok()?
+    tokio::time::timeout(PATH_WAIT, spawn_blocking(move || pool_file(&above, &path))).await.ok()?.ok()?
 }
 
 /// Like [`find_in_pools`], but it blocks.
@@ -118,7 +137,7 @@ mod tests {
         head.resize(HEAD_BYTES as usize, 0);
         head[500..504].copy_from_slice(b"base");
         assert_eq!(rebased(&head, str::to_owned), Ok(None));
-        assert_eq!(rebased(&head, |_| "x".repeat(13)), Err(()));
+        assert_eq!(rebased(&head, |_| "x".repeat(13)), Err(NoRoom));
         let new = rebased(&head, |_| "b".to_owned()).expect("it fits").expect("it differs");
         assert_eq!((name_in(&new), &new[500..504]), (Some((500, 1)), &b"b\0\0\0"[..]));
     }
