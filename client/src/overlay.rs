@@ -59,6 +59,13 @@ fn name_in(head: &[u8]) -> Option<(u64, u64)> {
     (offset != 0 && (1..=NAME_BYTES_MAX).contains(&length)).then_some((offset, length))
 }
 
+/// The name of the backing file, if the first bytes of an image have it.
+pub fn backing_of(head: &[u8]) -> Option<String> {
+    let (offset, length) = name_in(head)?;
+    let name = head.get(usize::try_from(offset).ok()?..)?.get(..length as usize)?;
+    Some(String::from_utf8_lossy(name).into_owned())
+}
+
 /// Returns the beginning of an overlay with another backing file, if that differs. `rename` gets the present path.
 pub fn rebased(head: &[u8], rename: impl FnOnce(&str) -> String) -> Result<Option<Vec<u8>>, NoRoom> {
     let (offset, length) = name_in(head).ok_or(NoRoom)?;
@@ -82,7 +89,7 @@ pub fn rebased(head: &[u8], rename: impl FnOnce(&str) -> String) -> Result<Optio
 
 /// Whether the header of a qcow2 image names a data file.
 pub fn has_data_file(head: &[u8]) -> bool {
-    head.len() >= 80 && head[7] >= 3 && head[79] & 4 != 0
+    head.starts_with(b"QFI\xfb") && head.len() >= 80 && head[7] >= 3 && head[79] & 4 != 0
 }
 
 /// Reads the header of a volume.
@@ -91,7 +98,7 @@ pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> 
         return Ok(None);
     }
     let head = disk.read(0, SECTOR as usize).await?;
-    if head.starts_with(b"QFI\xfb") && has_data_file(&head) {
+    if has_data_file(&head) {
         return Ok(Some(Need::DataFile));
     }
     let is_inside = |(offset, length): &(u64, u64)| offset.saturating_add(*length) <= disk.size_bytes();

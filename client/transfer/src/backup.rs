@@ -6,6 +6,7 @@
 //! - `prune` chooses the points that expire, by the time of `clock`.
 //! - `create` and `restore` move the data. `source` shows them a file system or bucket like a volume.
 //! - `files` and `buckets` have the formats of those, on top of `chunks`.
+//! - `overlays` restores the backing files of a pool's file with it. `compare` recognises a restored volume.
 //! - `guests` saves the definition of a guest beside its volumes, and restores them together.
 //!
 //! `NAME:` means a file system wherever a volume can be named, and `NAME/` a bucket.
@@ -13,6 +14,7 @@
 mod buckets;
 mod chunks;
 mod clock;
+mod compare;
 mod create;
 mod delete;
 mod directory;
@@ -20,6 +22,7 @@ mod files;
 mod guests;
 mod identity;
 mod list;
+mod overlays;
 mod packing;
 mod point;
 mod prune;

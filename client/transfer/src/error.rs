@@ -36,6 +36,9 @@ pub enum TransferError {
     BlocksLost { volume: String },
     #[error("volume {volume}: the quota {prefix} is used up")]
     QuotaFull { volume: String, prefix: String },
+    /// `file` is a point or a snapshot of an overlay.
+    #[error("{file}: {problem}")]
+    DiskIncomplete { file: String, problem: String },
     /// The caller has cancelled the transfer.
     #[error("interrupted")]
     Interrupted,
@@ -116,6 +119,7 @@ impl TransferError {
             Self::NotUpgraded { .. } => Code::UpgradeUnfinished,
             Self::BlocksLost { .. } => Code::BlocksLost,
             Self::QuotaFull { .. } => Code::TenantFull,
+            Self::DiskIncomplete { .. } => Code::DiskIncomplete,
             Self::Interrupted => Code::Interrupted,
             Self::Unfinished { cause, .. } | Self::ChainBroken { cause, .. } => cause.code(),
             Self::Backup(error) => error.code(),
@@ -148,6 +152,9 @@ impl TransferError {
                 object.clone()
             }
             Self::Image(error) => error.object(),
+            Self::DiskIncomplete { file, .. } => {
+                format!("volume {}", file.split('@').next().unwrap_or_default())
+            }
             Self::Changes { path, .. } => format!("file {path}"),
             Self::OtherBase { snapshot, .. } | Self::ChainBroken { snapshot, .. } => {
                 format!("snapshot {snapshot}")

@@ -243,7 +243,7 @@ impl<'a> Job<'a> {
     /// Gives the volume that an earlier task has left incomplete the content of one of its snapshots.
     pub async fn roll_back(&self, snapshot: &str) -> Result<(), TransferError> {
         let task = self.task.as_ref().expect("only a task finds a volume incomplete");
-        let change = Change::RollBack(RollBackVolumeRequest { snapshot: snapshot.to_owned() });
+        let change = Change::RollBack(RollBackVolumeRequest { snapshot: snapshot.to_owned(), alone: true });
         self.client.change_in_task(task.number, change).await.about("snapshot", snapshot)?;
         self.is_incomplete.store(false, Ordering::Relaxed);
         Ok(())

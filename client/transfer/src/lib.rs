@@ -3,6 +3,7 @@
 //! - [`backup`] keeps incremental backups in a directory or an S3 bucket, and restores them.
 //! - [`image`] imports and exports disk images.
 //! - [`diff`] finds the changes between two snapshots, writes them to a file, and applies them to a copy.
+//! - [`disk`] takes snapshots of overlays, and clones them, with their backing files.
 //! - [`mirror`] has both ends of the transfer of a point between two clusters, for xsan-meta.
 //! - [`sync`] copies a bucket from another S3 server.
 //!
@@ -41,6 +42,7 @@
 pub mod backup;
 mod compressed;
 pub mod diff;
+pub mod disk;
 mod error;
 pub mod exact;
 mod http;

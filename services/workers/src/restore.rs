@@ -83,6 +83,9 @@ fn describe(error: &TransferError, plan: &BackupPlan) -> String {
         (TransferError::Backup(BackupError::Guest { .. }), _) => {
             "follow the message, or choose another host".to_owned()
         }
+        (_, Code::DiskIncomplete) => {
+            "follow the message; xsan-cli backup restore --alone gives only the bytes of this file".to_owned()
+        }
         (_, Code::PassphraseNeeded) => {
             "run xsan-cli backup restore with the --key-file of that point".to_owned()
         }

@@ -261,7 +261,7 @@ fn images_in_files_of_pools_are_not_taken_for_raw_disks() {
 
 /// The snapshot of an overlay was exported over the live backing file, which a commit had changed.
 #[test]
-fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
+fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     let cluster = crate::pools::cluster_with_pool(1);
     let host = xsan_tests::guests::pool::Host::start(&cluster, 0).unwrap();
     let file = |name: &str| host.directory.join("images").join(name).display().to_string();
@@ -269,30 +269,74 @@ fn the_snapshot_of_an_overlay_is_not_exported_with_a_live_backing_file() {
     fs::write(&base, vec![1; 2 * MIB]).unwrap();
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &base, "-F", "raw", &top]).unwrap();
     run_tool("qemu-io", ["-c", "write -P 2 0 1M", &top]).unwrap();
-    cluster.cli_at(0, &["snapshot", "create", "images/top@s", "images/base@s"]).unwrap();
+    // Regression: the restore, the clone and the rollback of an overlay showed the data of a later commit.
+    let save = "xsan-cli snapshot create images/top@s; xsan-cli snapshot create images/top@lone --alone
+        mkdir backups; xsan-cli backup create images/top -r backups --new-repository";
+    shell(&cluster, save).succeeded().unwrap();
     run_tool("qemu-io", ["-c", "write -P 3 0 2M", &top]).unwrap();
     run_tool("qemu-img", ["commit", &top]).unwrap();
     let out = cluster.directory().join("out.raw").display().to_string();
     let options = ["--content-format", "qcow2", "--allow-external-files"];
     let export = |name| cluster.cli(&[&["volume", "export", name, &out], &options[..]].concat()).unwrap();
-    export("images/top@s").refused_with(&[Code::InvalidArgument], &["images/base", "rebase -u"]).unwrap();
+    export("images/top@s").refused_with(&[Code::InvalidArgument], &["images/base", "volume clone"]).unwrap();
 
-    for name in ["images/top", "images/base"] {
-        cluster.cli_at(0, &["volume", "clone", &format!("{name}@s"), &format!("{name}-s")]).unwrap();
+    let saved = [vec![2; MIB], vec![1; MIB]].concat();
+    let has_saved_disk = |script: &str, name: &str| {
+        shell(&cluster, script).succeeded().unwrap();
+        // The mount learns of new files with a delay.
+        let convert = || run_tool("qemu-img", ["convert", "-f", "qcow2", &file(name), &out]);
+        until(name, SETTLE_DEADLINE, || {
+            Ok(convert().map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+        })
+        .unwrap();
+        assert!(fs::read(&out).unwrap() == saved, "{script}: the disk has later data");
+        fs::remove_file(&out).unwrap();
+    };
+    for (line, cause) in [
+        ("snapshot rollback images/top@s --yes", "rollback images/base@s"),
+        ("snapshot rollback images/top@lone --yes", "no snapshot of the same moment"),
+        ("volume clone images/top@lone images/new", "no snapshot of the same moment"),
+        ("volume clone images/top@s new", "file of a pool"),
+        ("backup restore images/top --name new -r backups", "pool's file"),
+    ] {
+        shell(&cluster, &format!("xsan-cli {line}"))
+            .refused_with(&[Code::DiskIncomplete], &[cause, "--alone"])
+            .unwrap();
     }
-    run_tool("qemu-img", ["rebase", "-u", "-b", &file("base-s"), "-F", "raw", &file("top-s")]).unwrap();
+    has_saved_disk("xsan-cli volume clone images/top@s images/top-s", "top-s");
+    has_saved_disk("xsan-cli backup restore images/top --name images/copy -r backups", "copy");
+    has_saved_disk(
+        "xsan-cli volume rename images/top images/old; xsan-cli backup restore images/top -r backups",
+        "top",
+    );
+    has_saved_disk("for file in base old; do xsan-cli snapshot rollback images/$file@s --yes; done", "old");
+    // In place, a backing file with the saved content is kept.
+    let again = "for file in top top.backing-1; do xsan-cli volume delete images/$file --yes; done
+        xsan-cli backup restore images/top -r backups";
+    has_saved_disk(again, "top");
+    assert!(!exists(&cluster, "images/top.backing-1"));
     export("images/top-s").succeeded().unwrap();
-    assert!(fs::read(&out).unwrap() == [vec![2; MIB], vec![1; MIB]].concat(), "the export has later data");
+    assert!(fs::read(&out).unwrap() == saved, "the export has later data");
 
     // Only the snapshots of the export can supply these backing files: qemu-img cannot resolve their names.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "top-s", "-F", "qcow2", &file("third")]).unwrap();
     run_tool("qemu-io", ["-c", "write -P 4 0 64k", &file("third")]).unwrap();
-    run_tool("qemu-img", ["rebase", "-u", "-b", "base-s", "-F", "raw", &file("top-s")]).unwrap();
     fs::remove_file(&out).unwrap();
     export("images/third").succeeded().unwrap();
     let expected = [vec![4; 64 << 10], vec![2; MIB - (64 << 10)], vec![1; MIB]].concat();
     assert!(fs::read(&out).unwrap() == expected, "the export of three files differs");
-    assert_eq!(cluster.cli_json(&["snapshot", "list"]).unwrap().as_array().unwrap().len(), 2);
+    let snapshot_count = || cluster.cli_json(&["snapshot", "list"]).unwrap().as_array().unwrap().len();
+    assert_eq!(snapshot_count(), 5);
+
+    fs::remove_file(&out).unwrap();
+    let three = "xsan-cli snapshot create images/third@s; xsan-cli volume clone images/third@s images/fourth
+        xsan-cli volume export images/fourth out.raw --content-format qcow2 --allow-external-files";
+    shell(&cluster, three).succeeded().unwrap();
+    assert!(fs::read(&out).unwrap() == expected, "the clone of three files differs");
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &out, "-F", "raw", &file("outside")]).unwrap();
+    let refusal = cluster.cli(&["snapshot", "create", "images/outside@s"]).unwrap();
+    refusal.refused_with(&[Code::DiskIncomplete], &[&out, "--alone"]).unwrap();
+    assert_eq!(snapshot_count(), 8);
 }
 
 /// `--overwrite` erased the volume first, so a failure left neither the old data nor the new.

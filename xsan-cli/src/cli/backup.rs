@@ -213,6 +213,9 @@ pub struct RestoreOptions {
     /// Object store of a bucket, as in bucket create [default: that of its policy]
     #[arg(long)]
     store: Option<String>,
+    /// Restore an overlay without its backing files. It then builds on the present ones, and is CORRUPT if they have changed
+    #[arg(long, conflicts_with = "guest")]
+    alone: bool,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
@@ -294,6 +297,7 @@ async fn restore(client: &ControlClient, given: RestoreOptions, as_json: bool) -
         properties: given.properties.into(),
         with_rules: given.with_rules,
         store: given.store,
+        alone: given.alone,
     };
     if is_guest {
         let uri = backup::libvirt_uri();

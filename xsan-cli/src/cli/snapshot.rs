@@ -9,6 +9,7 @@ use xsan_common::config::size::Size;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ListSnapshotsRequest, SnapshotStatus};
 use xsan_transfer::backup::{Outcome, take_snapshots};
+use xsan_transfer::disk;
 
 use super::backup::{Patterns, with_failures};
 use super::confirm;
@@ -24,6 +25,7 @@ pub enum SnapshotCommand {
         xsan-cli snapshot create db-data@monday db-log@monday\n  \
         xsan-cli snapshot create --pool vms --name monday\n\n\
         With --name, each guest and each other volume or file system has a point in time of its own.\n\
+        An overlay in a pool takes its backing files along.\n\
         Clients may have the volume open. Their writes wait for some milliseconds.")]
     Create {
         /// Name of the volume, @ and the name of the snapshot
@@ -37,6 +39,9 @@ pub enum SnapshotCommand {
         /// Succeed without a change if they exist already. Fail if only some of one point in time exist
         #[arg(long)]
         if_absent: bool,
+        /// Take no snapshots of backing files. That of an overlay is then useless once they change
+        #[arg(long, conflicts_with = "name")]
+        alone: bool,
     },
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  xsan-cli snapshot list vm-1\n\n\
@@ -64,6 +69,9 @@ pub enum SnapshotCommand {
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
+        /// Roll an overlay back without a check of its backing files. Its disk is CORRUPT if they have changed
+        #[arg(long)]
+        alone: bool,
     },
 }
 
@@ -73,8 +81,12 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
         SnapshotCommand::Create { name: Some(name), patterns, if_absent, .. } => {
             return create_selected(client, &name, patterns, if_absent, as_json).await;
         }
-        SnapshotCommand::Create { names, .. } => {
-            let snapshots = client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?;
+        SnapshotCommand::Create { names, alone, .. } => {
+            let snapshots = if alone {
+                client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?
+            } else {
+                disk::take_snapshots(client, &monitor(), &names).await?
+            };
             if as_json { list_json(&snapshots) } else { list(&snapshots) }
         }
         SnapshotCommand::List { volume } => {
@@ -89,12 +101,13 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             let deleted = json!({ "deleted": name });
             if as_json { format!("{deleted:#}") } else { format!("snapshot {name} deleted") }
         }
-        SnapshotCommand::Rollback { name, yes } => {
+        SnapshotCommand::Rollback { name, yes, alone } => {
             let volume = name.split('@').next().unwrap_or_default();
             if !yes && !confirm(&format!("Delete all data written to volume {volume} since {name}?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            let volume = once_closed(|| client.roll_back_volume(&name)).await.about("snapshot", &name)?;
+            let volume =
+                once_closed(|| client.roll_back_file(&name, alone)).await.about("snapshot", &name)?;
             describe_changed(client, &volume, as_json, "rolled back").await
         }
     };

@@ -150,7 +150,7 @@ fn of_image(error: &ImageError) -> &'static str {
             "give --format raw to copy an image of that format as it is; else import into a new file that ends with .img, or write the file in the pool's directory with qemu-img convert"
         }
         ImageError::BackingIsLive { .. } => {
-            "clone the snapshots of both files into the pool, join the clones with qemu-img rebase -u, and export the upper one"
+            "clone the snapshot into the pool with xsan-cli volume clone, and export the clone"
         }
         ImageError::VolumeHeld { is_export: false, .. } => "stop the guest, or import into a new volume",
         ImageError::VolumeOpen { is_export: true, .. } | ImageError::VolumeHeld { is_export: true, .. } => {

@@ -1,11 +1,10 @@
 //! Backups of whole guests. A guest is the source `guest:NAME`, and the last member of the set of its volumes.
 //!
 //! Its point has one change: a [`Content`] as JSON. So it is packed, encrypted and verified like that of a volume,
-//! also by release 0.4.0. `definition` reads and changes libvirt's XML, and `compare` recognises a restored volume.
+//! also by release 0.4.0. `definition` reads and changes libvirt's XML.
 //!
 //! Invariant: the point of a guest is written after those of its volumes, and expires before them.
 
-mod compare;
 pub mod definition;
 mod restore;
 mod virsh;

@@ -9,6 +9,7 @@ use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{CreateBucketRequest, Durability, TaskKind};
 
 use super::clock::Clock;
+use super::overlays::{Planner, Step};
 use super::point::{Catalog, OwnValues, Point, exists, marking};
 use super::repository::{Place, Repository};
 use super::{buckets, files, guests, source};
@@ -37,6 +38,8 @@ pub struct RestoreOptions {
     pub with_rules: bool,
     /// The object store of a bucket. `None`: that of its policy.
     pub store: Option<String>,
+    /// An overlay gets only its saved bytes, and no backing files. Its header still names the present ones.
+    pub alone: bool,
 }
 
 impl RestoreOptions {
@@ -50,6 +53,7 @@ impl RestoreOptions {
             properties: VolumeProperties::default(),
             with_rules: false,
             store: None,
+            alone: false,
         }
     }
 }
@@ -64,6 +68,8 @@ pub struct Restored {
 }
 
 /// Makes a new volume, file system or bucket from a point. It never replaces a complete one.
+///
+/// An overlay also gets its backing files.
 ///
 /// # Errors
 /// [`TransferError::Unfinished`] names the state of a volume that was created before the failure.
@@ -110,7 +116,12 @@ pub fn plan_restore<'a>(
         let point = chain.last().expect("a chain has its point");
         let name = options.name.as_deref().unwrap_or(&point.volume);
         let continues = match SourceKind::of(&point.volume) {
-            SourceKind::Volume => client.get_volume(name).await.is_ok_and(|status| is_incomplete(&status)),
+            SourceKind::Volume => {
+                let planner =
+                    Planner { client, monitor, repository: &repository, options: &options, is_dry: true };
+                planner.plan(&chain, name).await?;
+                client.get_volume(name).await.is_ok_and(|status| is_incomplete(&status))
+            }
             SourceKind::Bucket => {
                 let name = source::bucket(name).unwrap_or(name);
                 buckets::check(client, monitor, &repository, &chain, name, options.with_rules).await?
@@ -136,14 +147,6 @@ async fn open_chain(
         find_chain(&own_monitor, &repository, &wanted, &cluster).map(|found| (repository, found))
     })
     .await?;
-    let point = chain.last().expect("a chain has its point");
-    if let Some(base) = &point.backing {
-        let (volume, id) = (&point.volume, &point.id);
-        monitor.warn(format_args!(
-            "{volume} is an overlay, so its disk also needs {base}@{id}. Its header still names {base}. If that file has \
-             changed since, restore it under another name, and name that with qemu-img rebase -u; or restore the whole guest"
-        ));
-    }
     Ok((repository, chain, lacks))
 }
 
@@ -211,7 +214,10 @@ async fn restore_chain(
             files::restore(client, monitor, repository, chain, name, &policy).await?;
         }
     } else {
-        restore_volume(client, monitor, repository, chain, options, (name, None)).await?;
+        let planner = Planner { client, monitor, repository, options, is_dry: false };
+        for Step { name, chain, head } in planner.plan(chain, name).await? {
+            restore_volume(client, monitor, repository, &chain, options, (&name, head)).await?;
+        }
     }
     Ok(name.to_owned())
 }

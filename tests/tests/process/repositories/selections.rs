@@ -40,7 +40,10 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
     run("schedule run nightly");
     let overlay = create_overlay(&cluster, "images/app.snap", "/run/xsan/pools/images/app.img");
     let point = run("schedule run nightly")["point"].take();
-    run(&format!("restore images/app.snap@{} --name back --replica-count 1", point.as_str().unwrap()));
+    run(&format!(
+        "restore images/app.snap@{} --name back --replica-count 1 --alone",
+        point.as_str().unwrap()
+    ));
     assert!(cluster.content(0, "back", MIB).unwrap() == overlay);
 
     create_overlay(&cluster, "images/sibling", "app.img");
@@ -87,6 +90,9 @@ fn files_are_saved_with_their_overlays_and_backing_files() {
     assert!(answer.exit_code == Some(1) && answer.stdout.contains("what images/outside needs"), "{answer:?}");
     let answer = repository.run_under(&[], &cluster, "verify images/top");
     assert!(answer.exit_code == Some(1) && answer.stdout.contains("/srv/templates/debian"), "{answer:?}");
+
+    let answer = repository.run_under(&[], &cluster, "restore images/top --name images/new");
+    assert!(answer.exit_code == Some(1) && answer.stderr.contains("DiskIncomplete"), "{answer:?}");
 
     // Regression: the policy of a parent reached no file.
     cluster.run("policy create safe --durability every-write").unwrap();

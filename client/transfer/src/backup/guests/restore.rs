@@ -14,11 +14,11 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::HoldMode;
 
-use super::compare::has_content;
 use super::definition::{self, Target};
 use super::virsh::{Virsh, libvirt_uri};
 use super::{Content, Image, refusal};
 use crate::backup::clock::Clock;
+use crate::backup::compare::has_content;
 use crate::backup::packing::sha256;
 use crate::backup::point::{Point, marking};
 use crate::backup::repository::Repository;

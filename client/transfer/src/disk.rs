@@ -1,0 +1,225 @@
+//! Snapshots and clones of whole disks: an overlay in a pool takes its backing files along.
+//!
+//! Only the header in a snapshot names the backing file of that moment for certain. The snapshots of one request have
+//! the same time, and that finds those of the backing files. The cluster refuses the clone of an overlay alone.
+//!
+//! Invariants
+//! - A clone has its name only once its header names its own backing file.
+//! - A guest can write any header to a raw disk. So only a known overlay leads into another pool.
+
+use xsan_client::overlay::{HEAD_BYTES, Need, NoRoom, find_in_pools, may_be_image, need_of, rebased};
+use xsan_client::{ControlClient, OpenVolume, once_closed};
+use xsan_protocol::error::Code;
+use xsan_protocol::grpc::Boxed;
+use xsan_protocol::proto::{ListSnapshotsRequest, SnapshotStatus, Volume};
+
+use crate::error::{About, TransferError};
+use crate::monitor::Monitor;
+
+pub(crate) fn pool_of(volume: &str) -> Option<&str> {
+    Some(volume.split_once('/')?.0)
+}
+
+/// The name of the backing file that only the overlay `top` has. The nearest one has depth 1.
+pub(crate) fn backing_name(top: &str, depth: usize) -> String {
+    format!("{top}.backing-{depth}")
+}
+
+/// The first bytes of the overlay `origin`, as the file `name` on top of the file `base`. `None`: they stay.
+pub(crate) fn head_on(
+    head: &[u8],
+    origin: &str,
+    name: &str,
+    base: &str,
+) -> Result<Option<Vec<u8>>, TransferError> {
+    // The pools of a host are in one directory, whose path differs between hosts.
+    let path = match base.split_once('/') {
+        Some((pool, file)) if pool_of(name) == Some(pool) => format!("./{file}"),
+        _ => format!("../{base}"),
+    };
+    rebased(head, |_| path)
+        .map_err(|NoRoom| incomplete(origin, format!("its header has no room for the name {base}")))
+}
+
+fn incomplete(file: &str, problem: String) -> TransferError {
+    TransferError::DiskIncomplete { file: file.to_owned(), problem }
+}
+
+fn volume_of(snapshot: &str) -> &str {
+    snapshot.split_once('@').map_or(snapshot, |(volume, _)| volume)
+}
+
+async fn snapshots_of(client: &ControlClient, volume: &str) -> Result<Vec<Volume>, TransferError> {
+    let request = ListSnapshotsRequest { volume: volume.to_owned(), skips_sizes: true, ..Default::default() };
+    let all = client.find_snapshots(request).await.about("volume", volume)?;
+    Ok(all.into_iter().filter_map(|status| status.snapshot).collect())
+}
+
+/// Returns the file of a pool that a snapshot builds on. It refuses one that needs any other file.
+async fn base_of(client: &ControlClient, snapshot: &str) -> Result<Option<String>, TransferError> {
+    let file = volume_of(snapshot);
+    if !may_be_image(file) {
+        return Ok(None);
+    }
+    let disk = OpenVolume::open(client, snapshot).await?;
+    let need = need_of(&disk).await;
+    disk.close().await;
+    let Some(need) = need? else { return Ok(None) };
+    // A tenant may not ask, and a host may be silent. Then the format is unknown.
+    let guests = client.list_guests().await.map(|reply| reply.guests).unwrap_or_default();
+    let disks = || guests.iter().flat_map(|guest| &guest.disks);
+    if disks().any(|disk| disk.volume == file && disk.format == "raw") {
+        return Ok(None);
+    }
+    let is_known = file.ends_with(".qcow2")
+        || disks().any(|disk| disk.volume == file || disk.backing.iter().any(|one| one == file));
+    if let Need::Backing(path) = &need
+        && let Some(base) =
+            find_in_pools(file, path).await.filter(|base| is_known || pool_of(base) == pool_of(file))
+    {
+        match client.get_volume(&base).await {
+            Err(error) if error.code() == Code::VolumeNotFound => {}
+            found => return found.about("volume", &base).map(|_| Some(base)),
+        }
+    }
+    Err(incomplete(snapshot, format!("{} is not in its pool; move it there", need.describe())))
+}
+
+/// Takes snapshots at one point in time, also of the backing files. Returns the named ones first.
+///
+/// # Errors
+/// 35 `DiskIncomplete`: an overlay needs a file outside the pools. No snapshot stays then.
+pub fn take_snapshots<'a>(
+    client: &'a ControlClient,
+    monitor: &'a Monitor,
+    names: &'a [String],
+) -> Boxed<'a, Result<Vec<SnapshotStatus>, TransferError>> {
+    Box::pin(async move {
+        let mut names = names.to_vec();
+        // Each round finds one more level of backing files.
+        loop {
+            let taken = client.create_snapshots(&names).await.about("snapshot", &names.join(" "))?;
+            let lacking = lacking(client, &names).await;
+            if lacking.as_ref().is_ok_and(Vec::is_empty) {
+                return Ok(taken);
+            }
+            for name in &names {
+                once_closed(|| client.delete_snapshot(name)).await.about("snapshot", name)?;
+            }
+            for (snapshot, overlay) in lacking? {
+                monitor.note(format_args!(
+                    "{overlay} is an overlay, so its disk also has the snapshot {snapshot}"
+                ));
+                names.push(snapshot);
+            }
+        }
+    })
+}
+
+/// Names a new snapshot for each backing file that has none among `names`. Also returns its overlay.
+async fn lacking(client: &ControlClient, names: &[String]) -> Result<Vec<(String, String)>, TransferError> {
+    let mut lacking = Vec::<(String, String)>::new();
+    for name in names {
+        let Some(base) = base_of(client, name).await? else { continue };
+        if names.iter().chain(lacking.iter().map(|(name, _)| name)).any(|other| volume_of(other) == base) {
+            continue;
+        }
+        // Another overlay on the same template may have taken the name.
+        let (taken, wanted) = (snapshots_of(client, &base).await?, name.replacen(volume_of(name), &base, 1));
+        let mut choices =
+            std::iter::once(wanted.clone()).chain((2..).map(|number| format!("{wanted}.{number}")));
+        let free = choices.find(|choice| taken.iter().all(|one| one.name != *choice));
+        lacking.push((free.expect("the numbers do not end"), volume_of(name).to_owned()));
+    }
+    Ok(lacking)
+}
+
+/// Makes a volume with the content of a snapshot. An overlay gets clones of its backing files.
+///
+/// # Errors
+/// 35 `DiskIncomplete`: a backing file has no snapshot of the same moment, or is outside the pools.
+pub fn clone<'a>(
+    client: &'a ControlClient,
+    monitor: &'a Monitor,
+    snapshot: &'a str,
+    name: &'a str,
+) -> Boxed<'a, Result<Volume, TransferError>> {
+    Box::pin(async move {
+        match client.clone_snapshot(snapshot, name).await {
+            Err(error) if error.code() == Code::DiskIncomplete => {}
+            result => return result.about("snapshot", snapshot),
+        }
+        let chain = chain_of(client, snapshot).await?;
+        if chain.len() > 1 && pool_of(name).is_none() {
+            return Err(incomplete(
+                snapshot,
+                "it is an overlay, so its clone must be a file of a pool".to_owned(),
+            ));
+        }
+        let mut made = Vec::new();
+        let result = clone_chain(client, &chain, name, &mut made).await;
+        for volume in made.iter().rev() {
+            if result.is_ok() {
+                monitor.note(format_args!("{name} has the backing file {volume}"));
+            } else if let Err(error) = once_closed(|| client.delete_volume(volume)).await {
+                monitor.warn(format_args!("the unfinished clone {volume} stays: {error}"));
+            }
+        }
+        result
+    })
+}
+
+/// The snapshots of all files of a disk, the top first.
+async fn chain_of(client: &ControlClient, snapshot: &str) -> Result<Vec<String>, TransferError> {
+    let top = snapshots_of(client, volume_of(snapshot)).await?.into_iter().find(|one| one.name == snapshot);
+    let (moment, mut chain) = (top.map(|top| top.created_unix_ms), vec![snapshot.to_owned()]);
+    while let Some(base) = base_of(client, &chain[chain.len() - 1]).await? {
+        let fitting =
+            snapshots_of(client, &base).await?.into_iter().find(|one| Some(one.created_unix_ms) == moment);
+        match fitting {
+            Some(below) if chain.contains(&below.name) => {
+                return Err(incomplete(snapshot, format!("its backing files form a loop at {base}")));
+            }
+            Some(below) => chain.push(below.name),
+            None => {
+                return Err(incomplete(
+                    snapshot,
+                    format!("its backing file {base} has no snapshot of the same moment"),
+                ));
+            }
+        }
+    }
+    Ok(chain)
+}
+
+/// `made` gets the volumes that exist beside the result.
+async fn clone_chain(
+    client: &ControlClient,
+    chain: &[String],
+    name: &str,
+    made: &mut Vec<String>,
+) -> Result<Volume, TransferError> {
+    let partial = format!("{name}.partial");
+    for (depth, snapshot) in chain.iter().enumerate().rev() {
+        let (new, base) =
+            (if depth == 0 { partial.clone() } else { backing_name(name, depth) }, made.last().cloned());
+        client.clone_file(snapshot, &new, true).await.about("snapshot", snapshot)?;
+        made.push(new.clone());
+        if let Some(base) = base {
+            let disk = OpenVolume::open(client, &new).await?;
+            let rewritten = async {
+                let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
+                if let Some(head) = head_on(&head, snapshot, &new, &base)? {
+                    disk.write_stable(0, &head).await?;
+                }
+                Ok::<(), TransferError>(())
+            };
+            let rewritten = rewritten.await;
+            disk.close().await;
+            rewritten?;
+        }
+    }
+    let volume = once_closed(|| client.rename_volume(&partial, name)).await.about("volume", name)?;
+    made.pop();
+    Ok(volume)
+}
