@@ -47,6 +47,18 @@ impl ControlClient {
         self.create_snapshots_of_copies(names, 0).await
     }
 
+    /// Gives a volume the content and size of one of its snapshots. No client may have the volume open.
+    ///
+    /// An overlay in a pool is refused, unless its backing files have their content of that moment.
+    pub async fn roll_back_volume(&self, snapshot: &str) -> Result<proto::Volume, ClientError> {
+        self.roll_back_file(snapshot, false).await
+    }
+
+    /// Creates a volume with the content of a snapshot. An overlay in a pool is refused.
+    pub async fn clone_snapshot(&self, snapshot: &str, name: &str) -> Result<proto::Volume, ClientError> {
+        self.clone_file(snapshot, name, false).await
+    }
+
     /// Lists the snapshots of one volume, or of all volumes.
     pub async fn list_snapshots(
         &self,

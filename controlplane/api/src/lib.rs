@@ -31,6 +31,7 @@ mod network;
 mod nodes;
 mod nvme;
 pub mod observe;
+mod overlays;
 mod peers;
 mod placing;
 mod policy;

@@ -23,7 +23,7 @@ use xsan_trust::Caller;
 
 use super::buckets::newest;
 use super::error::ApiError;
-use super::{Context, file_snapshots, in_task, placing};
+use super::{Context, file_snapshots, in_task, overlays, placing};
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
 use crate::observe::quotas::Count;
@@ -42,7 +42,12 @@ handlers! {
     ListSnapshots => |node, r| list(node, r).await;
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
-    RollBackVolume => |node, r| roll_back(node, &r.snapshot, None).await;
+    RollBackVolume => |node, r| {
+        if !r.alone {
+            overlays::check_roll_back(node, find(node, &r.snapshot).await?).await?;
+        }
+        roll_back(node, &r.snapshot, None).await
+    };
     CloneSnapshot => |node, r| clone(node, r).await;
     FlattenVolume => |node, r| flatten(node, &r.name).await;
     SeparateVolume => |node, r| separate(node, r).await;
@@ -288,6 +293,9 @@ pub async fn clone(
     request: proto::CloneSnapshotRequest,
 ) -> Result<proto::Volume, ApiError> {
     let snapshot = find(context, &request.snapshot).await?;
+    if !request.alone {
+        overlays::check_clone(context, snapshot).await?;
+    }
     let (name, request) = (request.name, xsan_common::host::random::number());
     let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
     context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await

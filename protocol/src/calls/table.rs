@@ -95,14 +95,14 @@ cluster! {
     DeleteSnapshot: Tenant changes Once, needs POLICIES "volumes can have snapshots",
         tenant(name: volume) -> whole,
         sdk[delete_snapshot(name: &str)];
-    /// Gives a volume the content and size of one of its snapshots. No client may have the volume open.
+    /// Like `roll_back_volume`. With `alone`, the backing files of an overlay are not checked.
     RollBackVolume: Tenant changes Once, needs POLICIES "volumes can have snapshots",
         tenant(snapshot: volume) -> whole,
-        sdk[roll_back_volume(snapshot: &str) -> Volume];
-    /// Creates a volume with the content of a snapshot.
+        sdk[roll_back_file(snapshot: &str, alone: bool) -> Volume];
+    /// Like `clone_snapshot`. With `alone`, it also clones an overlay, which then builds on the present backing file.
     CloneSnapshot: Tenant changes Once, needs POLICIES "volumes can have snapshots",
         tenant(snapshot: volume, name: volume) -> whole,
-        sdk[clone_snapshot(snapshot: &str, name: &str) -> Volume];
+        sdk[clone_file(snapshot: &str, name: &str, alone: bool) -> Volume];
     /// Detaches a clone from its snapshot, which can then be deleted.
     FlattenVolume: Tenant changes Repeatable, needs POLICIES "volumes can have snapshots",
         tenant(name: volume) -> whole,

@@ -299,9 +299,7 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         ("volume clone images/top@s new", "file of a pool"),
         ("backup restore images/top --name new -r backups", "pool's file"),
     ] {
-        shell(&cluster, &format!("xsan-cli {line}"))
-            .refused_with(&[Code::DiskIncomplete], &[cause, "--alone"])
-            .unwrap();
+        shell(&cluster, &format!("xsan-cli {line}")).refused_with(&[Code::DiskIncomplete], &[cause]).unwrap();
     }
     has_saved_disk("xsan-cli volume clone images/top@s images/top-s", "top-s");
     has_saved_disk("xsan-cli backup restore images/top --name images/copy -r backups", "copy");

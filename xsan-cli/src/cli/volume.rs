@@ -171,6 +171,9 @@ pub enum VolumeCommand {
         snapshot: String,
         /// Name of the new volume
         name: String,
+        /// Clone an overlay without its backing files. It then builds on the present ones, and is CORRUPT if they have changed
+        #[arg(long)]
+        alone: bool,
     },
     /// Detach a clone from its snapshot, which can then be deleted
     #[command(after_help = "Examples:\n  xsan-cli volume flatten web-7\n  \
@@ -258,7 +261,7 @@ pub enum VolumeCommand {
     #[command(after_help = "Examples:\n  xsan-cli volume import vm-1 disk.qcow2\n  \
         xsan-cli volume import vm-1 disk.img --format raw --policy gold\n  \
         xsan-cli volume import vm-1 appliance.ova --member disk1.vmdk\n  \
-        curl -fL https://example.com/disk.raw.xz | xsan-cli volume import vm-1 -\n  \
+        curl -fL https://example.com/disk.raw.xz | xsan-cli volume import vm-1 - --detect\n  \
         xsan-cli volume import vm-1 https://example.com/disk.qcow2\n\n\
         This needs qemu-img on this host, from the package qemu-utils. If the import into a new volume fails,\n\
         the volume is deleted again. An existing volume must be closed and at least as large as the image.\n\
@@ -417,8 +420,12 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
                 client.limit_volume(name.get(), limits_change(limits)).await.about("volume", name.get())?;
             Ok(describe_changed(client, &volume, as_json, "changed").await)
         }
-        VolumeCommand::Clone { snapshot, name } => {
-            let volume = client.clone_snapshot(&snapshot, &name).await.about("snapshot", &snapshot)?;
+        VolumeCommand::Clone { snapshot, name, alone } => {
+            let volume = if alone {
+                client.clone_file(&snapshot, &name, true).await.about("snapshot", &snapshot)?
+            } else {
+                xsan_transfer::disk::clone(client, &super::transfer::monitor(), &snapshot, &name).await?
+            };
             Ok(describe_changed(client, &volume, as_json, "created").await)
         }
         VolumeCommand::Flatten { name, copy: true, policy, lower_protection, dry_run } => {

@@ -72,12 +72,12 @@ pub(super) async fn delete_snapshot(mut action: Action) -> Outcome {
 
 pub(super) async fn clone_snapshot(mut action: Action) -> Outcome {
     let (snapshot, name) = (action.own("snapshot", "snapshot")?, action.own("name", "volume")?);
-    changed(&change!(action, CloneSnapshot, proto::CloneSnapshotRequest { snapshot, name }))
+    changed(&change!(action, CloneSnapshot, proto::CloneSnapshotRequest { snapshot, name, alone: false }))
 }
 
 pub(super) async fn roll_back(mut action: Action) -> Outcome {
     let snapshot = action.own("snapshot", "snapshot")?;
-    changed(&change!(action, RollBackVolume, proto::RollBackVolumeRequest { snapshot }))
+    changed(&change!(action, RollBackVolume, proto::RollBackVolumeRequest { snapshot, alone: false }))
 }
 
 pub(super) async fn flatten(mut action: Action) -> Outcome {

@@ -88,7 +88,7 @@ impl Controller {
                 let found = self.find_snapshot(snapshot).await?;
                 let found = found.ok_or_else(|| Error::NotFound(format!("snapshot {snapshot}")))?;
                 self.prepare_pool().await?;
-                self.client.clone_snapshot(&found.name, name).await?
+                self.client.clone_file(&found.name, name, true).await?
             }
         };
         self.complete_or_delete(clone, wanted).await
@@ -106,7 +106,7 @@ impl Controller {
                 // An earlier attempt may have left one, with older content.
                 self.delete_block_snapshot(&snapshot).await?;
                 self.client.create_snapshots(std::slice::from_ref(&snapshot)).await?;
-                self.client.clone_snapshot(&snapshot, name).await?
+                self.client.clone_file(&snapshot, name, true).await?
             }
         };
         let result = self.complete_or_delete(clone, wanted).await;
@@ -249,7 +249,7 @@ impl Controller {
                 }
             }
             let reduced = match newest {
-                Some(snapshot) => self.client.roll_back_volume(&snapshot).await.map(drop),
+                Some(snapshot) => self.client.roll_back_file(&snapshot, true).await.map(drop),
                 None => self.client.delete_volume(&deleted).await,
             };
             match reduced {

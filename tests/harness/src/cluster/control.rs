@@ -94,8 +94,11 @@ impl Control {
 
     /// Creates clones with these names, `parallel` at a time.
     pub fn clone_snapshot(&self, snapshot: &str, names: &[String], parallel: usize) -> Result<()> {
-        let requests =
-            names.iter().cloned().map(|name| CloneSnapshotRequest { snapshot: snapshot.to_owned(), name });
+        let requests = names.iter().cloned().map(|name| CloneSnapshotRequest {
+            snapshot: snapshot.to_owned(),
+            name,
+            alone: false,
+        });
         self.create(requests, parallel, async |mut client, request| client.clone_snapshot(request).await)
     }
 

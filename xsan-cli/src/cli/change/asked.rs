@@ -63,7 +63,7 @@ pub async fn differences(
             "durability": word(options.properties.durability),
             "access": word(options.properties.access),
         }),
-        Command::Volume { command: VolumeCommand::Clone { snapshot, name } } => {
+        Command::Volume { command: VolumeCommand::Clone { snapshot, name, .. } } => {
             let is_clone =
                 snapshot::find(client, snapshot).await?.is_some_and(|one| one.clones.contains(name));
             return Ok(Vec::from_iter((!is_clone).then(|| format!("it is no clone of {snapshot}"))));

@@ -1,0 +1,129 @@
+//! Refuses a clone or a rollback of a pool's overlay that would build on later data of its backing files.
+//!
+//! It reads the header in the snapshot through this node's socket. The snapshots of one request have the same time.
+//!
+//! Invariant: a guest can write any header to a raw disk. So a header causes only a refusal, and changes no other file.
+
+use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
+use xsan_client::{ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
+use xsan_control_core::state::error::Refusal;
+use xsan_protocol::error::Code;
+use xsan_protocol::health::with_remedy;
+use xsan_protocol::ids::VolumeId;
+
+use super::Context;
+use super::error::ApiError;
+
+const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";
+
+#[derive(Clone)]
+struct File {
+    name: String,
+    disk: Disk,
+}
+
+impl File {
+    async fn open(context: &Context, name: &str, since: Option<&str>) -> Result<Self, VolumeError> {
+        let disk = Disk::open_here_since(&context.directories.data().join("nbd.sock"), name, since).await;
+        Ok(Self { name: name.to_owned(), disk: named(name, disk)? })
+    }
+}
+
+fn named<T>(volume: &str, result: Result<T, DiskError>) -> Result<T, VolumeError> {
+    result.map_err(|source| VolumeError::Disk { volume: volume.to_owned(), source })
+}
+
+impl Readable for File {
+    fn size_bytes(&self) -> u64 {
+        self.disk.size_bytes
+    }
+
+    async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>, VolumeError> {
+        named(&self.name, self.disk.read(offset, length as u32).await)
+    }
+
+    async fn extents(&self, offset: u64, length: u32) -> Result<Vec<Extent>, VolumeError> {
+        named(&self.name, self.disk.extents(offset, length).await)
+    }
+
+    async fn outline(&self, offset: u64) -> Result<Vec<Extent>, VolumeError> {
+        named(&self.name, self.disk.outline(offset).await)
+    }
+}
+
+fn refusal(code: Code, snapshot: &str, problem: &str, remedy: &str) -> ApiError {
+    let object = format!("snapshot {snapshot}");
+    let message = with_remedy(&format!("{object}: {problem}"), remedy);
+    ApiError::Refused(Refusal { code, object, message })
+}
+
+async fn need(context: &Context, snapshot: &str) -> Result<Option<Need>, ApiError> {
+    if !may_be_image(snapshot.split_once('@').map_or(snapshot, |(volume, _)| volume)) {
+        return Ok(None);
+    }
+    let read = async {
+        let file = File::open(context, snapshot, None).await?;
+        let need = need_of(&file).await;
+        file.disk.close().await;
+        need
+    };
+    read.await.map_err(|error| {
+        let problem = format!("it may be an overlay, and its header cannot be read: {error}");
+        refusal(error.code(), snapshot, &problem, &format!("try again; {ALONE}"))
+    })
+}
+
+/// Whether a volume has the content of its snapshot. One that a guest writes cannot be opened.
+async fn is_unchanged(context: &Context, volume: &str, snapshot: &str) -> bool {
+    let Ok(file) = File::open(context, volume, Some(snapshot)).await else { return false };
+    let first = ChangedExtents::new(&file, 0..file.size_bytes()).next().await;
+    file.disk.close().await;
+    matches!(first, Ok(None))
+}
+
+pub async fn check_clone(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let Some(snapshot) = state.map().volumes.get(&snapshot) else { return Ok(()) };
+    let Some(need) = need(context, &snapshot.name).await? else { return Ok(()) };
+    let problem = format!("it is an overlay, and a clone of this file would share {}", need.describe());
+    let remedy = "run xsan-cli volume clone, which clones all files of the disk";
+    Err(refusal(Code::DiskIncomplete, &snapshot.name, &problem, remedy))
+}
+
+/// A backing file is never rolled back along, because other overlays may build on its present content.
+pub async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let Some(top) = state.map().volumes.get(&snapshot) else { return Ok(()) };
+    let refuse =
+        |problem: String, remedy: &str| Err(refusal(Code::DiskIncomplete, &top.name, &problem, remedy));
+    let mut chain = vec![top];
+    while let Some(need) = need(context, &chain[chain.len() - 1].name).await? {
+        let above = &chain[chain.len() - 1].name;
+        let file = if let Need::Backing(path) = &need { find_in_pools(above, path).await } else { None };
+        let Some(base) = file.and_then(|file| state.map().volume_named(&file)) else {
+            return refuse(format!("it is an overlay, and {} is in no pool", need.describe()), ALONE);
+        };
+        let Some(then) = state.snapshots_of(base.id).find(|one| one.created_unix_ms == top.created_unix_ms)
+        else {
+            return refuse(
+                format!("its backing file {} has no snapshot of the same moment", base.name),
+                ALONE,
+            );
+        };
+        if chain.iter().any(|one| one.id == then.id) {
+            return refuse(format!("its backing files form a loop at {}", base.name), ALONE);
+        } else if base.size_bytes != then.size_bytes || !is_unchanged(context, &base.name, &then.name).await {
+            let remedy = format!(
+                "first run xsan-cli snapshot rollback {}, unless another overlay needs that file as it is; \
+                 else make a new disk with xsan-cli volume clone",
+                then.name
+            );
+            return refuse(
+                format!("its backing file {} has changed since, or is in use", base.name),
+                &remedy,
+            );
+        }
+        chain.push(then);
+    }
+    Ok(())
+}
