@@ -31,7 +31,7 @@ mod network;
 mod nodes;
 mod nvme;
 pub mod observe;
-mod overlays;
+pub mod overlays;
 mod peers;
 mod placing;
 mod policy;

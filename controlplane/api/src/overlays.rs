@@ -81,7 +81,25 @@ async fn is_unchanged(context: &Context, volume: &str, snapshot: &str) -> bool {
     matches!(first, Ok(None))
 }
 
-pub async fn check_clone(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
+/// Refuses the snapshot of an overlay alone, for the page. A file that a guest writes shows no header, but its record does.
+pub async fn check_snapshot(context: &Context, name: &str) -> Result<(), ApiError> {
+    let state = context.handle.state();
+    let Some(volume) = name.split_once('@').and_then(|(volume, _)| state.map().volume_named(volume)) else {
+        return Ok(());
+    };
+    let has_backing = state.guests().of(volume.id).any(|guest| {
+        let images = &guest.seen().images;
+        let mut tops = images.iter().filter(|image| image.volume == volume.id.0 && !image.is_backing);
+        tops.any(|top| images.iter().any(|image| image.is_backing && image.target == top.target))
+    });
+    if has_backing || need(context, &volume.name).await.is_ok_and(|need| need.is_some()) {
+        let remedy = "run xsan-cli snapshot create, which takes all files of the disk";
+        return Err(refusal(Code::DiskIncomplete, name, "its volume is an overlay", remedy));
+    }
+    Ok(())
+}
+
+pub(crate) async fn check_clone(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let Some(snapshot) = state.map().volumes.get(&snapshot) else { return Ok(()) };
     let Some(need) = need(context, &snapshot.name).await? else { return Ok(()) };
@@ -91,7 +109,7 @@ pub async fn check_clone(context: &Context, snapshot: VolumeId) -> Result<(), Ap
 }
 
 /// A backing file is never rolled back along, because other overlays may build on its present content.
-pub async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
+pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let Some(top) = state.map().volumes.get(&snapshot) else { return Ok(()) };
     let refuse =

@@ -4,6 +4,7 @@ use serde_json::json;
 use xsan_client::view::snapshot::RescheduledView;
 use xsan_client::view::value;
 use xsan_client::view::volume::{InfoView, PlanView};
+use xsan_control_api::overlays;
 use xsan_protocol::proto;
 
 use super::{Action, Outcome, change, policies};
@@ -59,6 +60,7 @@ pub(super) async fn delete(mut action: Action) -> Outcome {
 
 pub(super) async fn create_snapshot(mut action: Action) -> Outcome {
     let name = action.own("name", "snapshot")?;
+    overlays::check_snapshot(&action.caller.context, &name).await.map_err(tonic::Status::from)?;
     let request = proto::CreateSnapshotsRequest { names: vec![name.clone()], content_id: 0 };
     change!(action, CreateSnapshots, request);
     Ok(json!({ "created": name }))

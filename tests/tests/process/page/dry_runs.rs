@@ -68,6 +68,26 @@ impl Page {
     }
 }
 
+/// Regression: the clone and the rollback of an overlay built on later data of its backing file.
+#[test]
+fn the_page_takes_no_overlay_without_its_backing_file() -> Result<()> {
+    let mut cluster = crate::pools::cluster_with_pool(1);
+    cluster.create_volume("images/base", "4MiB", 1)?;
+    crate::repositories::selections::create_overlay(&cluster, "images/top", "base");
+    cluster.run("snapshot create images/top@a")?;
+    cluster.fill(0, "images/base", 4096, 1)?;
+    cluster.run("cluster secure --yes").and_then(|_| cluster.log_in())?;
+    let page = Page::of(&cluster, 0, "admin");
+    for line in [
+        "create_snapshot name=images/top@b",
+        "clone_snapshot snapshot=images/top@a name=images/new",
+        "roll_back_volume snapshot=images/top@a",
+    ] {
+        ensure!(page.twice(line, json!({})) == Code::DiskIncomplete.number(), "{line}");
+    }
+    Ok(())
+}
+
 #[test]
 fn dry_runs_foretell_their_changes_and_bind_them_to_their_things() -> Result<()> {
     let options =
