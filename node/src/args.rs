@@ -126,18 +126,18 @@ pub struct Args {
     /// [default: the file of the last start; without one, /etc/xsan/node.conf if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Format this device at this start. All data on it is LOST, even a store of this cluster.
+    /// Format this device at this start. All data on it is LOST. An XSAN store also needs --give-up-store.
     ///
     /// Without this option, the node formats only empty devices that are new in its configuration.
     /// It acts once: later starts that repeat it format nothing.
-    /// It is refused for a store with the only copy of some data.
     /// For a store with a cache device, name both devices, except one that is empty.
     /// The option may be repeated.
     #[arg(long, value_name = "PATH")]
     pub force_format: Vec<PathBuf>,
-    /// With --force-format: also format this store, although it has the only copy of some data,
-    /// or that option has named its device before.
-    /// xsan-cli node info shows the id. The option may be repeated
-    #[arg(long, value_name = "ID", requires = "force_format", value_parser = |id: &str| u64::from_str_radix(id.split_once('+').map_or(id, |(first, _)| first), 16))]
-    pub give_up_store: Vec<u64>,
+    /// With --force-format: the id of a store that it may erase. A refusal prints the id. The option may be repeated
+    #[arg(long, value_name = "ID", requires = "force_format", value_parser = xsan_common::config::store_id)]
+    pub give_up_store: Vec<xsan_protocol::ids::StoreId>,
+    /// With --give-up-store: also if such a store has the only copy of some data
+    #[arg(long, requires = "give_up_store")]
+    pub lose_only_copy: bool,
 }

@@ -7,6 +7,7 @@
 //! - `discovery` announces the node, and finds a member for a join without an address.
 //! - `recover` lets xsan-control prepare the data directory after the loss of the majority, or of all data directories.
 //! - `identities` prepares the file by which the data process recognises its disks.
+//! - `leave` erases the keys and the devices of a node that has left its cluster.
 //! - `supervise` runs xsan-control and xsan-data, and xsan-meta once the cluster has objects.
 //! - `sockets` keeps the NBD sockets open while the data process restarts.
 //! - `ready` detects when the node serves, and `notify` reports that to systemd. `probes` answers over HTTP.
@@ -35,6 +36,7 @@ mod discovery;
 mod entry;
 mod error;
 mod identities;
+mod leave;
 mod peers;
 mod ports;
 mod prepare;
@@ -116,7 +118,12 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         () = signals.stop() => return Ok(()),
     };
     prepared.data_dir.protect();
+    prepared.data_dir.protect_file_of(&prepared.config);
     let mut config = prepared.config;
+    let programs = [control.path.clone(), data.path.clone()];
+    if leave::has_left(&config.cluster.data_dir) {
+        return signals.unless_stopped(leave::erase(&data.path, &config)).await;
+    }
     if args.recover {
         config = tokio::select! {
             recovered = recover::run(&control.path, &config, args, &peers) => recovered?,
@@ -135,7 +142,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         }
     }
     identities::prepare(&config, before.as_ref(), args, backup.is_some())?;
-    recover::check_format(&control.path, &config, args).await?;
+    recover::check_devices(&control.path, &config, before.as_ref(), args).await?;
     let cluster = &config.cluster;
     tracing::info!(
         node = %cluster.node_id, id = config.numeric_id.0, cluster = %cluster.cluster_id,
@@ -169,9 +176,12 @@ async fn run(args: &Args) -> Result<(), NodeError> {
         }
     });
     let supervised = supervise::run(control, data, Policy::default(), stop);
-    tokio::select! {
-        end = supervised => end.inspect_err(|error| keep_old_address(error, &config, before))?,
+    let end = tokio::select! {
+        end = supervised => end.inspect_err(|error| keep_old_address(error, &config, before)),
         never = report_ready(config.clone(), trust, probes, args.init_cluster) => match never {},
+    };
+    if let Err(error) = end {
+        return signals.unless_stopped(leave::on_end(&programs, &config, error)).await;
     }
     drop(prepared.data_dir);
     Ok(())
@@ -218,6 +228,15 @@ struct Signals {
 impl Signals {
     fn new() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
+    /// Waits for the error with which the node ends, unless the node is asked to stop before.
+    async fn unless_stopped(&mut self, end: impl Future<Output = NodeError>) -> Result<(), NodeError> {
+        tokio::select! {
+            biased;
+            error = end => Err(error),
+            () = self.stop() => Ok(()),
+        }
     }
 
     /// Waits until the node is asked to stop.

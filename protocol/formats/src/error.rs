@@ -158,6 +158,9 @@ errors! {
     218 BlocksLost          Never   "the volume has lost blocks, because all their replicas were given up or damaged" "restore a backup to a new volume; or list the ranges with xsan-cli volume missing, and go on without them with xsan-cli volume accept-loss";
     219 PagesLost           Never   "pages of the volume are damaged on all replicas that are up" "start the nodes that are down; else restore a backup, or give the pages up with xsan-cli volume accept-loss";
     222 StoreMissing        Never   "a device is missing, or does not hold the store that the node expects there" "connect the disk of that store, or correct storage.devices and restart the node; if the store is lost, run xsan-cli device remove for the path, and device add for its replacement";
+    223 StoreNotNamed       Never   "a format would erase an XSAN store, and the command does not name that store" "if the data directory of its node is only absent, bring that back, and format nothing; to lose the store, repeat the command with the option of the message";
+    224 StoreDropped        Never   "the configuration no longer lists a device whose store has replicas" "undo the change of the configuration, and start the node; then use xsan-cli device add for a new disk, and device remove for the old one";
+    225 ErasureUnfinished   Never   "a removed device is not erased yet, so it may still have data" "wait while xsan-cli device list shows progress; else connect the disk and start the node again, or erase the disk by other means";
 
     300 NotPrimary          Refresh "this node is not the primary of the group" "refresh the cluster map and send the request to the primary";
     301 StaleEpoch          Refresh "the request belongs to an older configuration of the group" "refresh the cluster map and send the request again";

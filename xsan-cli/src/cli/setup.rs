@@ -50,6 +50,9 @@ pub struct HostOptions {
     /// Use this one of the devices although it has content. The content is LOST. The option may be repeated
     #[arg(long, value_name = "PATH")]
     force_format: Vec<PathBuf>,
+    /// With --force-format: the id of an XSAN store that it may erase. A refusal prints the id. The option may be repeated
+    #[arg(long, value_name = "ID", requires = "force_format", value_parser = xsan_common::config::store_id)]
+    give_up_store: Vec<xsan_protocol::ids::StoreId>,
     /// Address of this host for the other nodes and for clients [default: that of the route to them]
     #[arg(long, value_name = "IP")]
     bind_ip: Option<IpAddr>,

@@ -156,6 +156,8 @@ impl Plan {
         let forced = forced.collect::<Result<_, _>>()?;
         // A repeated command must not erase the stores that its first run has made.
         self.config.force_format = if self.config.established { Vec::new() } else { forced };
+        self.config.given_up =
+            if self.config.established { Vec::new() } else { options.give_up_store.clone() };
         Ok(())
     }
 
@@ -187,6 +189,7 @@ impl Plan {
         arguments.extend(cluster.client_ips.iter().map(|ip| format!("--client-ip={ip}")));
         arguments
             .extend(self.config.force_format.iter().map(|path| format!("--force-format={}", path.display())));
+        arguments.extend(self.config.given_up.iter().map(|id| format!("--give-up-store={id}")));
         arguments
     }
 }
