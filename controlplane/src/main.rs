@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    xsan_common::process::privacy::forbid_core_dumps();
     xsan_controlplane::program::main()
 }

@@ -12,7 +12,6 @@ use xsan_common::process::{exit, open_files};
 use xsan_control_guests::pause;
 use xsan_control_raft::state_machine;
 use xsan_protocol::error::Code;
-use xsan_protocol::ids::StoreId;
 
 use crate::node::{ControlNode, NodeError, Settings};
 use crate::recovery::{self, RecoveryError};
@@ -37,9 +36,14 @@ struct Arguments {
     restore: Option<PathBuf>,
     #[arg(long)]
     yes: bool,
-    /// Only check `xsan-node --force-format`. The stores with these decimal ids may be lost.
-    #[arg(long, value_name = "ID", num_args = 0..)]
-    check_format: Option<Vec<u64>>,
+    /// Only check the stores that this start of xsan-node would give up.
+    #[arg(long)]
+    check_devices: bool,
+    #[arg(long, requires = "check_devices")]
+    lose_only_copy: bool,
+    /// Only mark the data directory of this removed node, if it has left in good order.
+    #[arg(long)]
+    note_departure: bool,
     /// Only pause the protected guests, if the node has ended without a clean stop.
     #[arg(long)]
     pause_guests: bool,
@@ -102,10 +106,8 @@ pub fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result =
         runtime.map_err(Failure::from).and_then(|runtime| match (&arguments.restore, arguments.recover) {
-            _ if arguments.check_format.is_some() => {
-                let given_up = Vec::from_iter(arguments.check_format.iter().flatten().copied().map(StoreId));
-                Ok(recovery::format::check(config, &given_up)?)
-            }
+            _ if arguments.check_devices => Ok(recovery::devices::check(&config, arguments.lose_only_copy)?),
+            _ if arguments.note_departure => Ok(recovery::devices::note_departure(&config)?),
             (Some(file), _) => Ok(recovery::reseed::run(config, file, arguments.yes)?),
             (_, true) => Ok(runtime.block_on(recovery::run(
                 config,

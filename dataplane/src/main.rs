@@ -8,5 +8,6 @@ use xsan_dataplane::disk::allocations::Allocator;
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    xsan_common::process::privacy::forbid_core_dumps();
     xsan_dataplane::program::main()
 }

@@ -16,7 +16,7 @@ use crate::disk::os;
 use crate::shard::boot::Process;
 use crate::shard::cores::Cores;
 use crate::shard::sockets::Inherited;
-use crate::shard::{cores, examine, inventory};
+use crate::shard::{cores, devices, examine, inventory};
 
 /// The data plane of one XSAN node.
 #[derive(Debug, Parser)]
@@ -52,6 +52,9 @@ struct Arguments {
     /// For xsan-node --restore: only list the content of the stores, in a file of the data directory.
     #[arg(long, value_name = "BACKUP")]
     inventory: Option<PathBuf>,
+    /// For xsan-node: only erase all devices, if the node has left its cluster.
+    #[arg(long)]
+    erase: bool,
 }
 
 /// Answers `--examine` and `--plan`.
@@ -101,6 +104,10 @@ pub fn main() -> ExitCode {
     xsan_common::process::writeback::serve();
     if let Some(backup) = &arguments.inventory {
         return inventory::write(&config, backup)
+            .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);
+    }
+    if arguments.erase {
+        return devices::erase_all(&config)
             .map_or_else(|error| exit::daemon_fails(error.code(), &error), |()| ExitCode::SUCCESS);
     }
     // A broken invariant ends the process in every build profile. The other replicas continue.

@@ -30,6 +30,8 @@ pub enum NodeError {
         free: xsan_common::config::size::Amount,
         needed: xsan_common::config::size::Amount,
     },
+    #[error("data directory {}: its node has left the cluster, and has erased its devices and keys", data_dir.display())]
+    Left { data_dir: PathBuf },
     #[error("{}: {source}", path.display())]
     Socket { path: PathBuf, source: io::Error },
     #[error("{what} {address} is in use")]
@@ -76,6 +78,7 @@ impl NodeError {
                 exit::code_of(source, Code::DataDirUnusable)
             }
             Self::DataDirLocked { .. } | Self::DataDirFull { .. } => Code::DataDirUnusable,
+            Self::Left { .. } => Code::NodeRemoved,
             Self::AddressInUse { .. } => Code::AddressInUse,
             Self::AddressMissing { .. } => Code::InvalidArgument,
             Self::Device { .. } => Code::DeviceUnusable,

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use xsan_common::config::{Identities, NodeConfig};
-use xsan_protocol::ids::StoreId;
 
 use crate::args::Args;
 use crate::error::NodeError;
@@ -32,13 +31,9 @@ pub fn prepare(
         let named = Vec::from_iter(args.force_format.iter().flat_map(std::path::absolute));
         identities.spent.retain(|path: &PathBuf| named.contains(path));
     }
-    for store in args.give_up_store.iter().map(|id| StoreId(*id)) {
-        match identities.known.iter_mut().find(|known| known.store_ids().any(|id| id == store)) {
-            Some(known) if config.force_format.contains(&known.device.path) => known.is_spared = false,
-            _ => tracing::warn!(
-                "--give-up-store is ignored: --force-format names no device with store {store}"
-            ),
-        }
+    for known in identities.known.iter_mut().filter(|known| config.force_format.contains(&known.device.path))
+    {
+        known.is_spared &= !known.store_ids().any(|id| config.given_up.contains(&id));
     }
     if stored.as_ref() != Some(&identities) {
         identities.save(data_dir)?;

@@ -65,9 +65,29 @@ pub enum RoleView<'a> {
         read_cache_bytes: u64,
         problem: Option<&'a str>,
     },
+    /// The device is removed, and may still have data.
+    Erasing {
+        device: &'a str,
+        percent: u32,
+        /// Why the erasure has stopped.
+        problem: Option<&'a str>,
+    },
 }
 
 impl<'a> DeviceView<'a> {
+    /// The removed devices of a node that are not erased yet.
+    pub fn erasing(status: &'a NodeStatus) -> impl Iterator<Item = Self> {
+        let node = status.node.as_ref().map_or("", |node| &node.name);
+        status.erasures.iter().map(move |erasure| {
+            let problem = Some(&*erasure.problem).filter(|problem| !problem.is_empty());
+            Self {
+                node,
+                role: RoleView::Erasing { device: &erasure.device, percent: erasure.percent, problem },
+                disk: None,
+            }
+        })
+    }
+
     /// The devices of a node. Its cache devices are unknown while it does not answer.
     pub fn of(status: &'a NodeStatus) -> impl Iterator<Item = Self> {
         let node = status.node.as_ref().map_or("", |node| &node.name);

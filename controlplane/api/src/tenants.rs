@@ -231,7 +231,7 @@ replies! {
         r.security.iter_mut().for_each(|security| security.networks.clear());
         for node in &mut r.nodes {
             node.node.iter_mut().for_each(hide_devices);
-            (node.caches, node.disks, node.cores) = Default::default();
+            (node.caches, node.erasures, node.disks, node.cores) = Default::default();
             for store in &mut node.stores {
                 (store.device, store.cache_device, store.read_cache_device, store.problem) = Default::default();
                 store.underuse.clear();

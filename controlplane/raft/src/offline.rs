@@ -33,6 +33,11 @@ pub struct Replayed {
 
 /// Applies the snapshot and all later entries, in memory.
 pub fn replay(store: &LogStore) -> io::Result<Replayed> {
+    replay_each(store, |_| ())
+}
+
+/// Like `replay`, and shows each state on the way.
+pub fn replay_each(store: &LogStore, mut on_state: impl FnMut(&ClusterState)) -> io::Result<Replayed> {
     let snapshot = store.read_snapshot()?.unwrap_or_default();
     let state = snapshot.image.map(ClusterState::from_image).transpose().map_err(|_| RecordError::State)?;
     let mut replayed = Replayed {
@@ -41,6 +46,7 @@ pub fn replay(store: &LogStore) -> io::Result<Replayed> {
         voters: encoding::membership(snapshot.membership.unwrap_or_default())?.get_joint_config().clone(),
     };
     for entry in store.entries(snapshot.last.map_or(0, |last| last.index + 1)..)? {
+        on_state(&replayed.state);
         replayed.end = encoding::position(&entry.log_id);
         match &entry.payload {
             EntryPayload::Blank => {}
@@ -52,6 +58,7 @@ pub fn replay(store: &LogStore) -> io::Result<Replayed> {
             }
         }
     }
+    on_state(&replayed.state);
     Ok(replayed)
 }
 

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use xsan_common::process::privacy;
 use xsan_formats::error::Code;
 use xsan_formats::units::PAGE_SIZE;
 
@@ -242,6 +243,13 @@ impl FileDevice {
         &self.path
     }
 
+    /// Closes a file that holds a store to other users. The host decides about its block devices.
+    pub fn make_private(&self) {
+        if let Err(error) = privacy::make_private(&self.file) {
+            tracing::warn!(device = %self.path.display(), %error, "other users can read the file; give it to the node's user");
+        }
+    }
+
     /// Whether this opening created the file, so that it is empty.
     pub fn is_created(&self) -> bool {
         self.created
@@ -359,6 +367,7 @@ fn open_locked(path: &Path, create: bool, deadline: Instant, wait: Duration) -> 
             .write(true)
             .create(create)
             .truncate(false)
+            .mode(privacy::PRIVATE_MODE)
             .custom_flags(flags)
             .open(path);
         match opened {

@@ -4,8 +4,8 @@
 
 use xsan_formats::error::Code;
 use xsan_formats::ids::{
-    BlockIndex, BlockKey, Epoch, FencingToken, GroupId, Layer, Lineage, NodeId, Seq, ShardIndex, StoreId,
-    VolumeHandle,
+    BlockIndex, BlockKey, Epoch, FencingToken, GroupId, Layer, Lineage, MapVersion, NodeId, Seq, ShardIndex,
+    StoreId, VolumeHandle,
 };
 use xsan_formats::map::Durability;
 use xsan_formats::units::PageRange;
@@ -33,6 +33,8 @@ pub enum Action {
     Append { store: StoreId, record: Pooled<Record> },
     /// Calls `Store::withdraw`. `Replication::on_withdrawn` receives the newest entry that remains.
     Withdraw { store: StoreId, group: GroupId },
+    /// Calls `Store::maybe_note_departure`.
+    NoteDeparture { store: StoreId, map: MapVersion },
     /// Calls `Store::apply`: entries up to `through` are acknowledged.
     Apply { store: StoreId, group: GroupId, through: Seq },
     /// Calls `Store::read`, which ends with `StoreEvent::ReadDone`.

@@ -170,6 +170,17 @@ impl Driver {
             store.expect_partial_units(map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         }
         self.map = map.clone();
+        self.note_moves();
+    }
+
+    /// A move deletes its volumes' data here, and may write it only to other stores.
+    fn note_moves(&mut self) {
+        if !self.map.moves.is_empty()
+            && self.map.feature_level >= FeatureLevel::SAFE_DEFAULTS
+            && let Some(since) = self.map.moves.values().map(|one| one.since).max()
+        {
+            self.stores.0.values_mut().for_each(|store| store.maybe_note_departure(since));
+        }
     }
 
     /// For changes of a store that do not concern replication.
@@ -261,6 +272,7 @@ impl Driver {
             Action::Withdraw { store, group } => {
                 withdrawn.push((group, self.stores.get(store).withdraw(group)));
             }
+            Action::NoteDeparture { store, map } => self.stores.get(store).maybe_note_departure(map),
             Action::Apply { store, group, through } => self.stores.get(store).apply(group, through),
             Action::Read { store, token, client, group, key, pages, buffer, is_part } => {
                 self.stores.get(store).read_part(token, client, (group, key, pages), buffer, is_part);
@@ -285,6 +297,8 @@ impl Driver {
 
     pub fn on_tick(&mut self, now_ns: u64, out: &mut Vec<Output>) {
         self.stores.0.values_mut().for_each(|store| store.tick(now_ns));
+        // A full journal may have refused the note.
+        self.note_moves();
         self.call(now_ns, out, |replication, stores, now, out| replication.on_tick(now, stores, out));
     }
 

@@ -218,7 +218,7 @@ impl Replication {
             |store, id, is_unfinished| Worth::of(map, id, node, store, is_unfinished) == Worth::Needed;
         let shared = &self.shared;
         let recovered = self.recovered.extract_if(.., |(store, id), _| !is_needed(*store, *id, false));
-        let recovered = recovered.map(|((store, _), group)| group.into_replica(store));
+        let recovered = recovered.map(|((store, _), group)| Leftover::recovered(group.into_replica(store)));
         let left = self.groups.extract_if(|id, group| {
             let Replica { store, is_unfinished, .. } = *group.replica();
             let follows = matches!(group, Group::Follower(follower) if follower.role == Role::None);
@@ -227,11 +227,11 @@ impl Replication {
                 && if shared.has_failed(store) { is_closed() } else { !is_needed(store, *id, is_unfinished) }
         });
         let left = left.into_iter().filter_map(|(_, group)| match group {
-            Group::Follower(follower) => Some(follower.replica),
+            Group::Follower(follower) => Some(Leftover::new(follower.replica)),
             Group::Primary(_) => None,
         });
-        for replica in recovered.chain(left).filter(|replica| !shared.has_failed(replica.store)) {
-            self.leftovers.insert((replica.store, replica.group), Leftover::new(replica));
+        for leftover in recovered.chain(left).filter(|leftover| !shared.has_failed(leftover.replica.store)) {
+            self.leftovers.insert((leftover.replica.store, leftover.replica.group), leftover);
         }
         self.leftovers.values_mut().for_each(|leftover| leftover.judge(map, node, now_ns));
     }

@@ -9,10 +9,12 @@
 //!   if other nodes were chosen in its place.
 //! - A leftover that never acted is emptied soon: its store may have had no room for the rest.
 //! - A leftover that is being emptied has no journal, so it never counts as a complete replica.
+//! - The store notes the departure before it drops anything. So no restore takes the empty replica for a complete one.
 //!
 //! Used by `Replication`.
 
-use xsan_formats::ids::{BlockKey, GroupId, NodeId, Seq, StoreId, Version};
+use xsan_formats::feature::FeatureLevel;
+use xsan_formats::ids::{BlockKey, GroupId, MapVersion, NodeId, Seq, StoreId, Version};
 use xsan_formats::map::{self, ClusterMap};
 use xsan_formats::units::UNITS_PER_BLOCK;
 
@@ -76,13 +78,22 @@ pub(super) struct Leftover {
     worth: Worth,
     /// The time since which no group needs the replica.
     since_ns: u64,
+    /// The map since which no group needs the replica, if the store must note that.
+    departure: Option<MapVersion>,
+    /// An earlier process has noted the departure, and has dropped the journal.
+    was_reset: bool,
     /// The last block that the store must empty, and when.
     offered: Option<(BlockKey, u64)>,
 }
 
 impl Leftover {
     pub const fn new(replica: Replica) -> Self {
-        Self { replica, worth: Worth::Needed, since_ns: 0, offered: None }
+        Self { replica, worth: Worth::Needed, since_ns: 0, departure: None, was_reset: false, offered: None }
+    }
+
+    /// A replica that its store has recovered, and that this process has never used.
+    pub fn recovered(replica: Replica) -> Self {
+        Self { was_reset: replica.last == Version::ZERO, ..Self::new(replica) }
     }
 
     /// Determines the replica's value again from a newer map.
@@ -91,6 +102,9 @@ impl Leftover {
         let before = std::mem::replace(&mut self.worth, Worth::of(map, group, node, store, is_unfinished));
         if before == Worth::Needed {
             self.since_ns = now_ns;
+            // The volumes of a removed pool were deleted, or their move was noted.
+            let is_noted = map.feature_level >= FeatureLevel::SAFE_DEFAULTS && !map.has_removed(group.pool());
+            self.departure = (is_noted && !self.was_reset).then_some(map.version);
         }
     }
 
@@ -121,12 +135,16 @@ impl Leftover {
             replica.trim(context.shared.turn, Seq(u64::MAX));
             return false;
         }
+        let view = context.stores.view(replica.store);
+        if let Some(map) = self.departure.filter(|map| !view.knows_departure(*map)) {
+            context.out.push(Action::NoteDeparture { store: replica.store, map });
+            return false;
+        }
         if replica.last != Version::ZERO {
             // The replica's pending entries would occupy the journal for ever, and are useless without the blocks.
             replica.reset(context, Version::ZERO);
             return false;
         }
-        let view = context.stores.view(replica.store);
         let blocks = view.blocks_after(replica.group, None, BLOCKS_ZEROED.min(*left));
         let is_in_progress = |(last, at_ns): (BlockKey, u64)| {
             blocks.first().is_some_and(|(first, _)| *first <= last) && context.now_ns < at_ns + OFFER_AGAIN_NS

@@ -574,7 +574,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
         *least = seconds.min(*least);
     }
     // All shards share the records.
-    all.directory_problem = one.directory_problem;
+    (all.directory_problem, all.erasures) = (one.directory_problem, one.erasures);
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
     all.no_io_uring = one.no_io_uring;

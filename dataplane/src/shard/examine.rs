@@ -16,7 +16,7 @@ use xsan_formats::units::PAGE_SIZE;
 
 use super::cores::plan::Wish;
 use super::cores::{self, Cores};
-use super::devices::NodeKeys;
+use super::devices::{NodeKeys, check_named};
 use super::memory::Needs;
 use super::stores::STORE_BYTES_MIN;
 use crate::disk::buffers::BufferPool;
@@ -223,6 +223,11 @@ fn device(path: &Path, config: &NodeConfig) -> Result<Finding, Finding> {
         Content::Foreign(kind) => kind.name().to_owned(),
     };
     if is_forced {
+        check_named(&[path.to_owned()], &config.given_up, pool).map_err(|error| {
+            let message = error.to_string();
+            let message = message.strip_prefix(&format!("{subject}: ")).unwrap_or(&message);
+            Finding::error(error.code(), subject, message.to_owned(), error.code().remedy())
+        })?;
         return Ok(flushes(
             subject,
             &format!("{}, holds {content}, which will be erased", Amount(size)),

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use xsan_common::config;
 use xsan_formats::ids::{Incarnation, StoreId};
+use xsan_formats::proto::Erasure;
 
 use crate::store::StoreMark;
 
@@ -45,12 +46,14 @@ pub struct Failures {
     incarnation: Incarnation,
     /// The first record that could not be written. Clones share it.
     problem: Arc<Mutex<Option<String>>>,
+    /// The state of each recorded erasure. Clones share it.
+    erasing: Arc<Mutex<BTreeMap<StoreId, Erasure>>>,
 }
 
 impl Failures {
     /// The records in `directory`, seen from the present `incarnation` of the data process.
     pub fn new(directory: PathBuf, incarnation: Incarnation) -> Self {
-        Self { directory, incarnation, problem: Arc::default() }
+        Self { directory, incarnation, problem: Arc::default(), erasing: Arc::default() }
     }
 
     /// Describes a record that is missing, so that the next incarnation may trust a store too much.
@@ -131,9 +134,28 @@ impl Failures {
         config::replace(&self.directory.join(format!("{ERASE_PREFIX}{store}")), device.as_os_str().as_bytes())
     }
 
+    /// Sets the progress of an erasure, or the reason why it has stopped.
+    pub fn report_erasure(&self, store: StoreId, device: &Path, state: Result<u32, String>) {
+        let (device, percent) = (device.display().to_string(), *state.as_ref().unwrap_or(&0));
+        let report = Erasure { device, percent, problem: state.err().unwrap_or_default() };
+        self.erasing.lock().unwrap_or_else(PoisonError::into_inner).insert(store, report);
+    }
+
+    pub fn erasure_reports(&self) -> Vec<Erasure> {
+        self.erasing.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    /// The unfinished erasures of the disks that were at this path.
+    pub fn erasures_at(&self, device: &Path) -> Vec<(StoreId, Erasure)> {
+        let mut all = Vec::from_iter(self.erasing.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        all.retain(|(_, erasure)| config::is_same(Path::new(&erasure.device), device));
+        all
+    }
+
     pub fn end_erasure(&self, store: StoreId) {
         // A record that stays finds its store on no device.
         let _ = std::fs::remove_file(self.directory.join(format!("{ERASE_PREFIX}{store}")));
+        self.erasing.lock().unwrap_or_else(PoisonError::into_inner).remove(&store);
     }
 
     pub fn erasures(&self) -> Vec<(StoreId, PathBuf)> {

@@ -97,6 +97,7 @@ fn of_store(OpenStore { store, recovered, .. }: &OpenStore) -> StoreInventory {
     });
     StoreInventory {
         store: store.id().0,
+        last_departure: store.last_departure().0,
         epochs: written.map(|group| (group.group.0, group.tail.last.epoch.0)).chain(kept).collect(),
         layers: ends
             .into_iter()

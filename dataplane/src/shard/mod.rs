@@ -56,7 +56,7 @@ use crate::volume::{ShardMap, VolumeClient, wire};
 pub mod boot;
 mod control;
 pub mod cores;
-mod devices;
+pub(crate) mod devices;
 mod dialling;
 pub mod examine;
 mod failures;

@@ -177,6 +177,7 @@ impl Shard {
             refused_seconds_ago: refused.collect(),
             waits: self.client.waiting_requests(),
             directory_problem: self.failures.problem().unwrap_or_default(),
+            erasures: self.failures.erasure_reports(),
             merge_backlog: self.driver.replication.merge_backlog() as u64,
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
             unlocked_buffers: self.ring.as_ref().and_then(|ring| ring.unlocked()).map(str::to_owned),

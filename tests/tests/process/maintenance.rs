@@ -330,6 +330,13 @@ fn commands_that_lose_redundancy_are_refused_and_health_reports_dead_nodes() {
     // It learns of the removal from the leader's answer to its heartbeat.
     drop(cluster.restart(2));
     wait_removal_logged(&cluster, 2);
+    // A node that was given up may have the only copy of some data.
+    until("the node to keep its devices", SETTLE_DEADLINE, || {
+        let log = cluster.node(2).log_text()?;
+        Ok(if log.contains("keeps its devices and keys") { Look::Done(()) } else { Look::NotYet(log) })
+    })
+    .unwrap();
+    assert!(cluster.node(2).device_file().exists());
 }
 
 /// No leader had seen both ends of the incident, so it stayed open for ever.

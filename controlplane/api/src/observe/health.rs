@@ -75,6 +75,9 @@ pub fn findings(survey: &Survey, status: &proto::ClusterStatusReply) -> Vec<prot
         for cache in node.caches.iter().filter(|cache| !cache.problem.is_empty()) {
             found.add(Check::CacheUnused, format!("node {}", name(node)), cache.problem.clone());
         }
+        for erasure in node.erasures.iter().filter(|erasure| !erasure.problem.is_empty()) {
+            found.add(Check::DeviceNotErased, format!("node {}", name(node)), erasure.problem.clone());
+        }
     }
     check_services(status, &mut found);
     for (check, object, message) in [

@@ -1,6 +1,6 @@
 //! The logs and the settings of a node, for `xsan-debug bundle`.
 //!
-//! Invariant: the caller names no file. The list is fixed, and has no key and none of Raft's files.
+//! Invariant: the caller names no file. The list is fixed, and has no key, no shell command and none of Raft's files.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::time::timeout;
+use xsan_common::config::NodeConfig;
 use xsan_common::logging::{Process, file_of};
 use xsan_protocol::calls::LocalLogs;
 use xsan_protocol::map::Node;
@@ -41,10 +42,14 @@ pub async fn of_node(context: &Context, node: &Node) -> proto::ReadLogsReply {
 /// Returns the files of this node.
 pub async fn local(context: &Context) -> proto::ReadLogsReply {
     let mut paths = Vec::from(HOST_FILES.map(PathBuf::from));
-    paths.push(context.security.data_dir.join("node.json"));
     let logs = context.log_file.iter().flat_map(|file| PROCESSES.map(|process| file_of(file, process)));
     paths.extend(logs.filter(|file| file.exists()));
-    let read = move || Vec::from_iter(paths.into_iter().map(|path| (read_end(&path), path)));
+    let data_dir = context.security.data_dir.clone();
+    let read = move || {
+        let settings = NodeConfig::load(&data_dir).map(|config| config.encode_without_secrets().into_bytes());
+        let settings = (settings.map_err(io::Error::other), data_dir.join("node.json"));
+        Vec::from_iter(paths.into_iter().map(|path| (read_end(&path), path)).chain([settings]))
+    };
     let mut found = tokio::task::spawn_blocking(read).await.unwrap_or_default();
     if context.log_file.is_none() {
         found.push((journal().await, "journal.log".into()));

@@ -382,6 +382,7 @@ fn node(survey: &Survey, node: &Node) -> proto::NodeStatus {
         stores: xsan_protocol::devices::of_stores(&stores),
         disks: answer.map(|answer| answer.disks.clone()).unwrap_or_default(),
         caches: data.map(|data| data.caches.clone()).unwrap_or_default(),
+        erasures: data.map(|data| data.erasures.clone()).unwrap_or_default(),
         cores: data.and_then(|data| data.cores.clone()),
         maintenance: state.nodes().is_in_maintenance(node.id),
         leaving: departure != Departure::Stays,

@@ -263,6 +263,7 @@ impl Cluster {
                 Action::Withdraw { group, .. } => {
                     withdrawn.push((group, self.node(id).store.withdraw(group)));
                 }
+                Action::NoteDeparture { .. } => unreachable!("the model knows every departure"),
                 Action::Apply { group, through, .. } => self.node(id).store.apply(group, through),
                 Action::Read { token, group, key, pages, buffer, .. } => {
                     self.node(id).store.read(token, group, key, pages, buffer);

@@ -148,6 +148,7 @@ impl Script {
                     }
                 }
             }
+            Action::NoteDeparture { .. } => unreachable!("the model knows every departure"),
             Action::Withdraw { group, .. } => {
                 let left = self.store.withdraw(group);
                 let line = format!("withdraw what comes behind {}", left.last);

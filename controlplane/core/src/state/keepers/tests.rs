@@ -143,7 +143,7 @@ fn recovery_and_reseed_count_keepers() {
     let Keeper { node, store, .. } = group.keepers[0];
     let is_later = |position, epoch| {
         let epochs = [(FragmentGroup::new(group.id, ErasureCode::ALL[0], position).id().0, epoch)].into();
-        let stores = vec![StoreInventory { store: store.0, epochs, layers: vec![] }];
+        let stores = vec![StoreInventory { store: store.0, epochs, ..StoreInventory::default() }];
         state.first_later_change(node, &Inventory { stores, ..Inventory::default() }).is_some()
     };
     assert_eq!([is_later(0, 1), is_later(0, 2), is_later(1, 1)], [false, true, true]);
