@@ -120,8 +120,10 @@ fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>
         format!("The cluster serves when all these nodes run, each restored from this very file: {}.", names(state, nodes.iter().copied())),
         "Volumes and snapshots that were deleted after the backup return without their data.".to_owned(),
         "Users and keys that were deleted after it work again, and later buckets, users and keys are missing.".to_owned(),
-        "If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned(),
     ];
+    if state.feature_level() < FeatureLevel::SAFE_DEFAULTS {
+        lines.push("If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned());
+    }
     if state.feature_level() >= FeatureLevel::GUARDS {
         let volumes = state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());
         let lost = volumes.filter(|volume| volume.has_lost_blocks).map(|volume| volume_label(&volume.name));

@@ -13,7 +13,7 @@ use super::interleave::is_sparse;
 use super::journal::{BatchRecord, Item, Queued};
 use super::operations::DeviceOperation;
 use super::relog::RelogPlace;
-use super::{Record, StoreEvent};
+use super::{Record, StoreEvent, departures};
 use crate::group_map::GroupMap;
 use crate::io::DeviceRole;
 
@@ -134,8 +134,10 @@ impl Store {
                 let state = groups.get_mut(&group).expect("the group was created when the reset was queued");
                 let units = state.on_reset_durable(position, last, reset_count);
                 placing.drop_units(group, position, &units);
-                events.push(StoreEvent::Reset { group });
-                (relearned, ended) = (true, true);
+                if group != departures::GROUP {
+                    events.push(StoreEvent::Reset { group });
+                    (relearned, ended) = (true, true);
+                }
             }
         });
         if self.flushes.write_through().journal {

@@ -152,6 +152,23 @@ pub fn read_superblock(
     }
 }
 
+/// Returns the id in a superblock of the device, also in a damaged one or in that of a later release.
+///
+/// # Errors
+/// 209 `DeviceUnusable`, 11 `MemoryShort`.
+pub fn claimed_id(device: &dyn Device, pool: &'static BufferPool) -> Result<Option<StoreId>, FormatError> {
+    match Store::probe(device, pool)? {
+        Content::Ours { store, .. } => return Ok(Some(store)),
+        Content::OtherVersion { .. } | Content::Foreign(Foreign::DamagedStore | Foreign::Unknown) => {}
+        Content::Blank | Content::Unfinished { .. } | Content::Foreign(_) => return Ok(None),
+    }
+    let mut page = buffer(pool, Superblock::SIZE)?;
+    Ok(superblock::OFFSETS.into_iter().find_map(|offset| {
+        device.read_at(offset, &mut page).ok()?;
+        Superblock::claimed_store(&page)
+    }))
+}
+
 pub(super) fn write_superblocks(
     device: &dyn Device,
     superblock: &Superblock,

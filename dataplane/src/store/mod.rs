@@ -12,6 +12,7 @@ mod batches;
 mod change_log;
 mod codec;
 mod cold;
+mod departures;
 mod destage;
 mod discard;
 mod engine;
@@ -49,18 +50,19 @@ mod unflushed;
 mod upgrade;
 mod usage;
 mod view;
+mod wipe;
 
 use xsan_formats::checksum::Checksums;
 use xsan_formats::cold::Stub;
 use xsan_formats::error::Code;
-use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Seq, Version};
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, Seq, Version};
 use xsan_formats::units::{PAGE_SIZE, PageRange, UNITS_PER_BLOCK};
 
 use crate::disk::buffers::{Buffer, BufferMut};
 
 pub use engine::{Options, Store};
 pub use format::{
-    Content, Foreign, FormatError, FormatParameters, change_superblock, erase, read_superblock,
+    Content, Foreign, FormatError, FormatParameters, change_superblock, claimed_id, erase, read_superblock,
 };
 pub use grow::Growth;
 pub use index::{unit_bits, version_after};
@@ -71,6 +73,7 @@ pub use policies::LineagePolicy;
 pub use recover::{OpenError, Recovered, RecoveredGroup, StoreMark};
 pub use status::{Counters, StoreSpace, StoreStatus, UnitLocation};
 pub use usage::{ContentStamp, LayerUnits};
+pub use wipe::wipe;
 
 /// A record to append to the journal. The records of a group are appended in the group's order.
 #[derive(Clone, Debug)]
@@ -399,6 +402,10 @@ pub trait StoreView {
     /// The numbers of all groups of fragments that take space here.
     fn fragment_groups(&self) -> Vec<GroupId> {
         Vec::new()
+    }
+    /// Whether the store has noted that this map, or a later one, takes data away from it.
+    fn knows_departure(&self, _map: MapVersion) -> bool {
+        true
     }
     /// The used share of the capacity units that clients may use.
     fn fill_percent(&self) -> u32 {

@@ -75,7 +75,7 @@ use super::placed::Placing;
 use super::reserve::Reservations;
 use super::status::Counters;
 use super::summary::Summary;
-use super::{Entry, GroupTail};
+use super::{Entry, GroupTail, departures};
 use crate::disk::buffers::{BufferMut, BufferPool};
 use crate::hash::DeterministicMap;
 use crate::io::{Device, DeviceRole, DiskAction, DiskCompletion, DiskOk};
@@ -435,6 +435,8 @@ impl<'a> Recovery<'a> {
         let mut recovered = Vec::new();
         // Fragments are no replica. Their primary finds the missing ones.
         self.groups.retain(|group, _| FragmentGroup::of(*group).is_none());
+        let departures = self.groups.remove_entry(&departures::GROUP);
+        self.resets.remove(&departures::GROUP);
         if self.damaged {
             // Any data may be missing, so all pending entries are dropped and every group is relearned.
             for (id, group) in &mut self.groups {
@@ -455,6 +457,7 @@ impl<'a> Recovery<'a> {
                 damaged: state.damaged,
             });
         }
+        self.groups.extend(departures);
         let devices = self.devices;
         let lost_end = self.lost_end;
         let (lost, seen_end) = (self.damaged, self.seen_end.max(self.newest_record));

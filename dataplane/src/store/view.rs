@@ -1,7 +1,7 @@
 //! Answers the questions of `replication` about a store's content and room. Changes nothing.
 
 use xsan_formats::cold::{FragmentGroup, Stub};
-use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, Version};
+use xsan_formats::ids::{BlockIndex, BlockKey, GroupId, Layer, Lineage, MapVersion, Version};
 use xsan_formats::map::bytes_for_moves;
 use xsan_formats::policy::Compression;
 use xsan_formats::units::{PAGES_PER_UNIT, PageRange, UNITS_PER_BLOCK};
@@ -36,6 +36,10 @@ impl StoreView for Store {
 
     fn fragment_groups(&self) -> Vec<GroupId> {
         self.index.usage().keys().copied().filter(|group| FragmentGroup::of(*group).is_some()).collect()
+    }
+
+    fn knows_departure(&self, map: MapVersion) -> bool {
+        self.last_departure() >= map
     }
 
     fn fill_percent(&self) -> u32 {

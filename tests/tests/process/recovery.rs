@@ -342,7 +342,7 @@ fn two_survivors_that_were_recovered_separately_report_each_other() {
 
 /// Deletes all of the data directories but the devices, which these nodes keep there.
 pub fn lose_directories(cluster: &mut Cluster) {
-    kill(cluster, &[0, 1, 2]);
+    kill(cluster, &Vec::from_iter(0..cluster.nodes().len()));
     for node in cluster.nodes() {
         let aside = cluster.directory().join("device");
         fs::rename(node.device_file(), &aside).unwrap();
@@ -416,4 +416,30 @@ fn a_cluster_without_data_directories_returns_from_its_devices_and_a_backup() {
     let content = cluster.fill(1, "vm", SIZE, 3).unwrap();
     cluster.restart(0).unwrap();
     assert!(cluster.content(0, "vm", SIZE).unwrap() == content);
+}
+
+/// The restore said that the devices agree with the backup, and half of the volume read as zeroes.
+#[test]
+fn a_backup_is_refused_after_data_has_moved_to_a_node_that_it_lacks() {
+    let mut cluster = Cluster::start_small(1).unwrap();
+    let [old, new] = ["old.backup", "new.backup"].map(|name| cluster.directory().join(name));
+    cluster.run("policy create spread --replica-count 1 --locality any").unwrap();
+    cluster.run("volume create --name vm --size 96MiB --policy spread").unwrap();
+    let content = cluster.fill(0, "vm", 96 << 20, 1).unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    cluster.run(&format!("cluster backup {}", old.display())).unwrap();
+    cluster.add_node().unwrap();
+    let has_moved = |status: &xsan_protocol::proto::ClusterStatusReply| {
+        status.nodes[0].used_bytes.is_some_and(|bytes| bytes < 80 << 20)
+    };
+    cluster.wait_status("the first node to drop replicas", RESYNC_DEADLINE, has_moved).unwrap();
+    cluster.wait_at_rest().unwrap();
+    cluster.run(&format!("cluster backup {}", new.display())).unwrap();
+    lose_directories(&mut cluster);
+
+    let refusal = Answer::of(&mut cluster.node(0).restore_command(&old)).unwrap();
+    refusal.refused_with(&[Code::RecoveryRefused], &["data has moved from them"]).unwrap();
+    (0..2).for_each(|index| begin_restore(&mut cluster, index, &new));
+    (0..2).for_each(|index| cluster.node_mut(index).wait_ready(1).unwrap());
+    assert!(cluster.content(0, "vm", content.len()).unwrap() == content);
 }

@@ -45,6 +45,15 @@ impl ClusterState {
         self.map.groups.values().filter(is_lost).map(|group| group.id).collect()
     }
 
+    /// The groups that have a replica or fragments on these stores.
+    pub fn groups_on(&self, stores: &BTreeSet<StoreId>) -> Vec<GroupId> {
+        let is_there = |group: &&Group| {
+            group.replicas().any(|replica| stores.contains(&replica.store))
+                || group.keepers.iter().any(|keeper| stores.contains(&keeper.store))
+        };
+        self.map.groups.values().filter(is_there).map(|group| group.id).collect()
+    }
+
     /// The devices of the missing stores, unless dead devices explain them. Then the configuration is incomplete.
     ///
     /// Paths may have changed, so the dead devices are counted. Without any store, only the saved paths count:
@@ -108,7 +117,9 @@ impl ClusterState {
                 })
             })
         };
-        layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups)
+        let has_left = inventory.stores.iter().any(|store| store.last_departure > self.map.version.0);
+        let change = layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups);
+        change.or_else(|| has_left.then(|| "data has moved from them to other devices".to_owned()))
     }
 
     fn later_change_of(&self, found: &LayerEnd) -> Option<String> {
@@ -168,7 +179,12 @@ mod tests {
                 state.map().groups.values().find_map(|group| group.member(node)).expect("a replica").store.0;
             let epochs = [(group.id.0, group.epoch.0 + later)].into();
             Inventory {
-                stores: vec![StoreInventory { store, epochs, layers: vec![layer] }],
+                stores: vec![StoreInventory {
+                    store,
+                    epochs,
+                    layers: vec![layer],
+                    last_departure: state.map().version.0,
+                }],
                 ..Inventory::default()
             }
         };
@@ -178,7 +194,10 @@ mod tests {
             (None, vec![])
         );
         assert_eq!(state.unlisted_devices(node, &Inventory::default()).len(), 1);
+        let mut emptied = same;
+        emptied.stores[0].last_departure += 1;
         for (newer, expected) in [
+            (emptied, "has moved from them"),
             (inventory(last, group, 1), "later failure"),
             (inventory(last, foreign, 0), "moved here"),
             (inventory(LayerEnd { lineage: state.map().lineage_end.0, ..last }, group, 0), "was created"),

@@ -11,6 +11,7 @@ mod contradictions;
 mod copies;
 mod crash;
 mod damage;
+mod departures;
 mod grow;
 mod model;
 mod pace;

@@ -156,6 +156,12 @@ impl RawExtent {
 impl Superblock {
     pub const SIZE: usize = PAGE_SIZE;
 
+    /// The store that a page names if it begins like a superblock. Nothing else of it is checked.
+    pub fn claimed_store(page: &[u8]) -> Option<StoreId> {
+        let raw = RawSuperblock::ref_from_bytes(page).ok()?;
+        (raw.magic == MAGIC).then(|| StoreId(raw.store.get()))
+    }
+
     /// # Panics
     /// The cluster name is longer than `NAME_BYTES_MAX`. The control plane rejects such names.
     pub fn encode(&self) -> Vec<u8> {
