@@ -13,15 +13,17 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use xsan_formats::ids::{ClusterId, NodeId};
+use xsan_formats::ids::{ClusterId, NodeId, StoreId};
 use xsan_formats::limits::{ELECTION_TIMEOUT_MS_MIN, HEARTBEAT_INTERVAL_MS_MAX};
 use xsan_formats::proto::PolicyChange;
 use xsan_formats::units::BLOCK_SIZE;
 
 use crate::config::size::Size;
+use crate::process::privacy::PRIVATE_MODE;
 
 mod decode;
 mod device_changes;
@@ -34,6 +36,7 @@ mod policy;
 pub mod size;
 mod validate;
 
+pub use decode::store_id;
 pub use device_changes::{DeviceChanges, is_same};
 pub use error::{ConfigError, FieldError};
 pub use identities::{Identities, KnownDevice};
@@ -45,6 +48,8 @@ use fields::Reading;
 pub const DEFAULT_FILE: &str = "/etc/xsan/node.conf";
 /// The file in the data directory with the node's identity and effective configuration.
 const NODE_FILE: &str = "node.json";
+/// The file that marks the data directory of a node that has left its cluster in good order.
+pub const LEFT_FILE: &str = "left";
 /// Smallest `dataplane.memory` for each shard, in bytes.
 pub const MEMORY_PER_SHARD_MIN: u64 = 32 << 20;
 const MEMORY_PER_SHARD_DEFAULT: u64 = 64 << 20;
@@ -79,6 +84,8 @@ pub struct NodeConfig {
     /// The data process clears the list after formatting, before it serves.
     /// A second start therefore keeps all new data.
     pub force_format: Vec<PathBuf>,
+    /// The stores that `force_format` may erase. It refuses a device with another one.
+    pub given_up: Vec<StoreId>,
     /// The configuration file that later starts read again.
     pub config_file: Option<PathBuf>,
     /// Fields in which command-line options replaced the value of `config_file`.
@@ -347,6 +354,7 @@ impl Default for NodeConfig {
             founding: 0,
             founding_of_stores: None,
             force_format: Vec::new(),
+            given_up: Vec::new(),
             config_file: None,
             overridden: Vec::new(),
             established: false,
@@ -498,19 +506,30 @@ impl NodeConfig {
         decoded.map_err(|source| ConfigError::Field { file, line: None, source })
     }
 
-    /// Replaces `DATA_DIR/node.json` durably.
+    /// Replaces `DATA_DIR/node.json` durably. Only its owner can read it, because its commands may have tokens.
     ///
     /// # Errors
     /// The data directory is not writable.
     pub fn save(&self) -> Result<(), ConfigError> {
         let file = self.cluster.data_dir.join(NODE_FILE);
-        replace(&file, self.encode_node().as_bytes()).map_err(|source| ConfigError::Write { file, source })
+        replace_with_mode(&file, self.encode_node().as_bytes(), PRIVATE_MODE)
+            .map_err(|source| ConfigError::Write { file, source })
     }
 
     /// Returns the content of `node.json`.
     pub fn encode_node(&self) -> String {
         let text = serde_json::to_string_pretty(&encode::node_file(self));
         text.expect("a JSON value with string keys can always be written") + "\n"
+    }
+
+    /// Returns the content of `node.json` without the shell commands, which may have tokens.
+    pub fn encode_without_secrets(mut self) -> String {
+        let usual = Self::default().storage.smart_command;
+        let smart_command = self.storage.smart_command.as_mut().filter(|own| Some(&**own) != usual.as_ref());
+        for command in self.storage.key_command.iter_mut().chain(smart_command) {
+            "(hidden)".clone_into(command);
+        }
+        self.encode_node()
     }
 
     /// Removes the node from its data directory. The caller ensures that no cluster has accepted the node.
@@ -625,9 +644,17 @@ fn decode_with<T>(
 /// # Panics
 /// `file` has no parent directory.
 pub fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
+    // A file that was closed to other users stays so, also while it is written.
+    replace_with_mode(file, content, fs::metadata(file).map_or(0o666, |old| old.mode() & 0o777))
+}
+
+fn replace_with_mode(file: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut aside = file.as_os_str().to_owned();
     aside.push(".new");
-    let mut new = File::create(&aside)?;
+    // A file that a crash has left may have another mode.
+    fs::remove_file(&aside)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    let mut new = File::options().write(true).create(true).truncate(true).mode(mode).open(&aside)?;
     new.write_all(content)?;
     new.sync_all()?;
     fs::rename(&aside, file)?;

@@ -6,5 +6,6 @@ pub mod init;
 pub mod memory;
 pub mod notify;
 pub mod open_files;
+pub mod privacy;
 pub mod restart;
 pub mod writeback;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use xsan_common::config::size::Amount;
 use xsan_common::config::{Identities, NodeConfig};
 use xsan_common::host::space;
+use xsan_common::process::privacy::make_private;
 
 use super::error::NodeError;
 
@@ -92,6 +93,23 @@ impl DataDir {
             if let Err(error) = closed {
                 tracing::warn!(path = %path.display(), %error, "other users of this host may be able to read the directory");
             }
+        }
+    }
+
+    /// Closes a configuration file with a key command to other users, because that command may have a token.
+    pub fn protect_file_of(&self, config: &NodeConfig) {
+        let Some(path) = config.config_file.as_ref().filter(|_| config.storage.key_command.is_some()) else {
+            return;
+        };
+        let Ok(file) = File::open(path) else { return };
+        let closed = file.metadata().and_then(|found| match fs::metadata(&self.path)?.uid() {
+            own if own == found.uid() => make_private(&file),
+            // The node's user reads the file through its group.
+            _ if found.mode() & 0o007 == 0 => Ok(()),
+            _ => Err(io::Error::other("it belongs to another user")),
+        });
+        if let Err(error) = closed {
+            tracing::warn!(path = %path.display(), %error, "other users of this host can read storage.key_command");
         }
     }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
+use xsan_formats::ids::StoreId;
 use xsan_formats::limits::{DEVICE_STORES_MAX, REPLICAS_MAX};
 
 use super::fields::{Fields, Reading, whole_number};
@@ -50,6 +51,8 @@ pub(super) fn node_file(value: Value) -> Result<NodeConfig, FieldError> {
     }
     config.overridden = root.texts("overridden")?;
     config.force_format = root.texts("force_format")?.into_iter().map(PathBuf::from).collect();
+    let given_up = root.texts("given_up")?.iter().map(|id| store_id(id)).collect::<Result<_, _>>();
+    config.given_up = given_up.map_err(|problem| root.wrong("given_up", problem))?;
     let mut startup = root.section("startup")?;
     config.startup = match startup.choice("mode", &[("init", false), ("join", true)])? {
         None => return Err(startup.wrong("mode", "is missing")),
@@ -62,6 +65,15 @@ pub(super) fn node_file(value: Value) -> Result<NodeConfig, FieldError> {
     startup.end()?;
     root.end()?;
     Ok(config)
+}
+
+/// Reads the id of a device's store as commands show it. A divided device has `+` and a count behind it.
+///
+/// # Errors
+/// The text is no such id.
+pub fn store_id(text: &str) -> Result<StoreId, String> {
+    let id = u64::from_str_radix(text.split_once('+').map_or(text, |(first, _)| first), 16);
+    id.map(StoreId).map_err(|_| format!("{text:?} is not the id of a store"))
 }
 
 fn sections(root: &mut Fields, mut config: NodeConfig) -> Result<NodeConfig, FieldError> {

@@ -113,6 +113,9 @@ pub(super) fn node_file(config: &NodeConfig) -> Value {
             (file["web"]["certificate"], file["web"]["key"]) = (json!(certificate), json!(key));
         }
     }
+    if !config.force_format.is_empty() && !config.given_up.is_empty() {
+        file["given_up"] = config.given_up.iter().map(ToString::to_string).collect();
+    }
     if let Some(founding) = config.founding_of_stores {
         file["founding_of_stores"] = format!("{founding:016x}").into();
     }

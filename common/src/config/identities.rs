@@ -86,8 +86,7 @@ impl Identities {
         let reading = Reading::exact();
         let mut root = Fields::of(&reading, String::new(), value)?;
         let id = |name: &str, text: String| {
-            let wrong = |_| FieldError::new(name, format!("{text:?} is not the id of a store"));
-            u64::from_str_radix(&text, 16).map(StoreId).map_err(wrong)
+            decode::store_id(&text).map_err(|problem| FieldError::new(name, problem))
         };
         let mut known = Vec::new();
         for mut fields in root.sections("known")? {

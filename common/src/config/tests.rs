@@ -468,3 +468,20 @@ fn the_node_file_of_the_first_release_stays_compatible() {
     assert_eq!(config.network.election_timeout, Duration::from_millis(300), "less than this release allows");
     assert_eq!(config.encode_node(), text);
 }
+
+/// A token in `key_command` was in `node.json` with mode 644, and in the bundle for bug reports.
+#[test]
+fn other_users_get_no_command_of_a_node() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut config = NodeConfig::default();
+    config.cluster.data_dir = directory.path().into();
+    config.storage.key_command = Some("curl -H 'Token: opensesame' https://vault".into());
+    let file = directory.path().join(NODE_FILE);
+    for earlier in [&file, &file.with_extension("json.new")] {
+        fs::write(earlier, "").expect("it writes");
+    }
+    config.save().expect("it writes");
+    assert_eq!(fs::metadata(&file).expect("it exists").mode() & 0o777, 0o600);
+    let shown = config.encode_without_secrets();
+    assert!(shown.contains("key_command") && !shown.contains("opensesame"), "{shown}");
+}

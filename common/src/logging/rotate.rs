@@ -8,11 +8,12 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::queue::Sink;
+use crate::process::privacy::{PRIVATE_MODE, make_private};
 
 /// Minimum time between two checks that the path still names the open file.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,10 +30,22 @@ pub(super) struct RotatingFile {
 }
 
 impl RotatingFile {
-    /// Opens `path` for appending, and creates its directory if it is missing.
+    /// Opens `path` for appending, and creates its directory if it is missing. Closes all its files to other users.
     pub(super) fn open(path: &Path, bytes_max: u64, files_max: u32) -> io::Result<Self> {
         assert!(files_max > 0);
         let (file, bytes) = open(path)?;
+        let older = (1..files_max).filter_map(|number| File::open(numbered(path, number)).ok());
+        if let Some(error) = older
+            .map(|older| make_private(&older))
+            .chain([make_private(&file)])
+            .filter_map(Result::err)
+            .last()
+        {
+            crate::logging::output::note(format_args!(
+                "warning: other users can read the log {}: {error}",
+                path.display()
+            ));
+        }
         let (path, checked_at) = (path.into(), Instant::now());
         Ok(Self { path, file, bytes, bytes_max, files_max, checked_at, reopen_failed: false })
     }
@@ -113,7 +126,7 @@ fn open(path: &Path) -> io::Result<(File, u64)> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
-    let file = OpenOptions::new().create(true).append(true).open(path)?;
+    let file = OpenOptions::new().create(true).append(true).mode(PRIVATE_MODE).open(path)?;
     let bytes = file.metadata()?.len();
     Ok((file, bytes))
 }

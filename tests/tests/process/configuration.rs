@@ -1,6 +1,7 @@
 //! A node with a complete configuration file as operators write it, and log rotation by other programs.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -75,6 +76,9 @@ fn the_configuration_of_the_first_design_starts_a_node() {
     let warning = "network.heartbeat_interval: 1000 ms is above the limit; the node uses 375 ms (line 3)";
     assert_eq!(log.matches(warning).count(), 1, "{log}");
     assert_eq!(log.matches(" WARN ").count(), 1, "{log}");
+    for file in &configured.logs {
+        assert_eq!(fs::metadata(file).unwrap().mode() & 0o777, 0o600, "{}", file.display());
+    }
     configured.running.terminate(SETTLE_DEADLINE).unwrap();
 }
 
