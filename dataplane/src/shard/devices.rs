@@ -38,8 +38,10 @@ use crate::io::Device;
 use crate::store::StoreMemory;
 use caches::Cache;
 pub use changes::{DeviceCommand, DeviceManager, DeviceNews};
+pub use erasures::erase_all;
 pub use keys::{KeyError, NodeKeys};
 use look::HostDisks;
+pub use look::check_named;
 
 /// The cluster and the node to which the stores must belong.
 #[derive(Clone, Debug)]
@@ -118,6 +120,8 @@ impl DeviceSet {
         for path in &changes.removed {
             tracing::info!(device = %path.display(), "the device was removed, and is not used although the configuration has it");
         }
+        // The first status of the process must not show them as ended.
+        failures.erasures().into_iter().for_each(|(id, path)| failures.report_erasure(id, &path, Ok(0)));
         let owner = Owner { cluster: config.cluster_id_of_stores(), node: config.numeric_id };
         Ok(Self {
             identities: Identities::load(&config.cluster.data_dir)?.unwrap_or_default(),

@@ -15,6 +15,7 @@ use xsan_common::config::size::Amount;
 use xsan_common::logging::output::note;
 use xsan_common::process::exit;
 use xsan_protocol::error::Code;
+use xsan_protocol::ids::StoreId;
 use xsan_protocol::limits::DEVICE_STORES_MAX;
 use xsan_protocol::proto::change_device_request::Change;
 use xsan_protocol::proto::{
@@ -100,6 +101,9 @@ pub struct AddOptions {
     /// Also if the device is not empty. All data on it is LOST. A terminal shows the content, and asks
     #[arg(long)]
     force_format: bool,
+    /// With --force-format: the id of the XSAN store that it may erase. A refusal prints the id
+    #[arg(long, value_name = "ID", requires = "force_format", value_parser = xsan_common::config::store_id)]
+    give_up_store: Option<StoreId>,
     /// Let the node examine the device, and change nothing
     #[arg(long, conflicts_with = "force_format")]
     dry_run: bool,
@@ -130,7 +134,7 @@ pub struct RemoveOptions {
     /// Show the moves and the risk, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Return when the node has released the device
+    /// Return when the node has erased and released the device
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Do not ask
@@ -143,7 +147,9 @@ pub async fn run(client: &ControlClient, command: DeviceCommand, as_json: bool) 
         DeviceCommand::List { node } => {
             let nodes = nodes(client, node).await?;
             if as_json {
-                json(Vec::from_iter(nodes.iter().flat_map(DeviceView::of)))
+                json(Vec::from_iter(
+                    nodes.iter().flat_map(|node| DeviceView::of(node).chain(DeviceView::erasing(node))),
+                ))
             } else {
                 show::list(&nodes)
             }
@@ -184,13 +190,23 @@ const fn media(kind: Option<Kind>) -> proto::Media {
 }
 
 async fn add(client: &ControlClient, options: AddOptions, as_json: bool) -> Result<String, Failure> {
-    let AddOptions { place: Place { node, path }, kind, role, stores, force_format, dry_run, yes } = options;
+    let AddOptions {
+        place: Place { node, path },
+        kind,
+        role,
+        stores,
+        force_format,
+        give_up_store,
+        dry_run,
+        yes,
+    } = options;
     let wanted = stores.map_or(0, u32::from);
     let add = AddDevice {
         path,
         media: media(kind).into(),
         is_cache: role == Role::Cache,
         force_format,
+        give_up_stores: give_up_store.iter().map(|id| id.0).collect(),
         stores: wanted,
     };
     if dry_run {
@@ -288,26 +304,64 @@ async fn remove(
     if let Some(refusal) = plan.refusal.clone().and_then(Refusal::from_detail) {
         return Err(ClientError::Refused(refusal).into());
     }
-    if !yes
-        && !confirm(&format!(
-            "Risk: {risk}\nRemove and erase {path} of node {node}{instead} ({})?",
-            moves(&plan)
-        ))?
+    let is_kept = keeps_data(&client.get_node(&node).await.about("node", &node)?, &path);
+    let verb = if is_kept { "Remove, but NOT erase," } else { "Remove and erase" };
+    if !yes && !confirm(&format!("Risk: {risk}\n{verb} {path} of node {node}{instead} ({})?", moves(&plan)))?
     {
         return Err(Failure::NotConfirmed);
     }
     let has_store = change(client, &node, request(path.clone(), false)).await?.plan.is_some();
-    let outcome = match has_store {
-        true if !wait => format!("is leaving: {}; xsan-cli task list shows the progress", moves(&plan)),
-        true => wait_for_removal(client, &node, &path).await.map(|()| "is removed".to_owned())?,
-        false => "is removed".to_owned(),
+    let is_kept = has_store && wait && wait_for_removal(client, &node, &path).await? || is_kept;
+    let outcome = if has_store && !wait {
+        format!("is leaving: {}; xsan-cli task list shows the progress", moves(&plan))
+    } else if is_kept {
+        "is removed; it has failed or is missing, so it may keep its data".to_owned()
+    } else if wait {
+        wait_for_erasure(client, &node, &path).await.map(|()| "is removed and erased".to_owned())?
+    } else {
+        "is removed; xsan-cli device list shows it until it is erased".to_owned()
     };
     Ok(shown(format!("device {path} of node {node} {outcome}"), false).into())
 }
 
-/// Waits until the map no longer has the store. The node has then erased the device.
-async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Result<(), Failure> {
-    let (mut shown, mut id) = (None, None);
+/// Whether the node does not erase this device at its removal, or cannot.
+fn keeps_data(status: &NodeStatus, path: &str) -> bool {
+    status.stores.iter().any(|store| store.device == path && store.failed)
+        || status.caches.iter().any(|cache| cache.device == path && !cache.problem.is_empty())
+        || status.erasures.iter().any(|erasure| erasure.device == path && !erasure.problem.is_empty())
+}
+
+/// Waits until the node has erased the device. The disk may get another name if its host boots meanwhile.
+async fn wait_for_erasure(client: &ControlClient, node: &str, path: &str) -> Result<(), Failure> {
+    let (client, mut shown, mut others) = (client.with_timeout_at_least(CHANGE_WAIT), None, None);
+    loop {
+        let status = client.get_node(node).await.about("node", node)?;
+        if status.used_bytes.is_some() {
+            let devices = status.erasures.iter().map(|erasure| erasure.device.clone());
+            let others = others.get_or_insert_with(|| Vec::from_iter(devices.filter(|other| other != path)));
+            let Some(erasure) = status.erasures.iter().find(|erasure| !others.contains(&erasure.device))
+            else {
+                return Ok(());
+            };
+            if !erasure.problem.is_empty() {
+                let message = format!("it is removed, but not erased: {}", erasure.problem);
+                return Err(ClientError::refused(
+                    Code::ErasureUnfinished,
+                    format!("device {path}"),
+                    &message,
+                )
+                .into());
+            } else if shown.replace(erasure.percent) != Some(erasure.percent) {
+                note(format_args!("{} % of {path} are erased", erasure.percent));
+            }
+        }
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+    }
+}
+
+/// Waits until the map no longer has the store. Returns whether it had failed at the end.
+async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Result<bool, Failure> {
+    let (mut shown, mut id, mut has_failed) = (None, None, false);
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let (client, object) = (client.with_timeout_at_least(CHANGE_WAIT), format!("device {path}"));
@@ -316,12 +370,13 @@ async fn wait_for_removal(client: &ControlClient, node: &str, path: &str) -> Res
         // The disk may get another name if its host boots meanwhile.
         let store = stores.find(|store| id.map_or(store.device == path, |id| store.id == id));
         id = store.map(|store| store.id);
+        has_failed = store.map_or(has_failed, |store| store.failed);
         match store {
             None if status.stores.iter().any(|store| store.device == path && store.id == 0) => {
                 let message = "it is missing, so it was not erased; repeat the command to give it up";
                 return Err(ClientError::refused(Code::StoreMissing, object, message).into());
             }
-            None => return Ok(()),
+            None => return Ok(has_failed),
             Some(store) if store.leaving || shown.is_none() => {}
             Some(_) => {
                 return Err(

@@ -25,9 +25,8 @@ use xsan_formats::{map, policy, proto};
 use super::caches::Cache;
 use super::returns::Returns;
 use super::survey::{Found, twin_of};
-use super::{Capacity, DeviceSet};
+use super::{Capacity, DeviceSet, check_named};
 use crate::disk::device::DeviceError;
-use crate::disk::region::Region;
 use crate::io::Device;
 use crate::shard::Message;
 use crate::shard::boot::{BootError, hello};
@@ -221,6 +220,11 @@ impl DeviceManager {
             Err(_) if self.set.is_own_file(given) => (given.to_owned(), Media::Ssd),
             described => described.map_err(|source| DeviceError::Open { path: given.to_owned(), source })?,
         };
+        let mut erasures = self.set.failures.erasures_at(&path).into_iter().map(|(_, erasure)| erasure);
+        if let Some(running) = erasures.find(|erasure| erasure.problem.is_empty()) {
+            let content = format!("is being erased after its removal, {} % so far", running.percent);
+            return refused(&path, Code::ErasureUnfinished, content);
+        }
         let media = match policy::Media::from_message(add.media) {
             Some(policy::Media::Ssd) => Media::Ssd,
             Some(policy::Media::Hdd) => Media::Hdd,
@@ -260,12 +264,17 @@ impl DeviceManager {
         if let Some((_, other)) = own.find(|(id, _)| id.is_some() && *id == found.id()) {
             return Err(twin_of(&listed.path, other, Code::InvalidArgument));
         }
-        if found.superblock.is_some() {
-            let content = "holds data of this node. If health reports no lost or unavailable data, erase it with \
-                           device add --force-format. To use its data instead, stop the node, and list the device in \
-                           devices.json of its data directory under \"added\" and not under \"removed\"";
+        if let Some(superblock) = &found.superblock {
+            let content = format!(
+                "holds data of this node. If health reports no lost or unavailable data, erase it with \
+                 device add --force-format --give-up-store {}. To use its data instead, stop the node, and list the \
+                 device in devices.json of its data directory under \"added\" and not under \"removed\"",
+                superblock.store
+            );
             return refused(&listed.path, Code::DeviceInUse, content);
         }
+        let given_up = Vec::from_iter(add.give_up_stores.iter().copied().map(StoreId));
+        check_named(std::slice::from_ref(&listed.path), &given_up, self.set.pool)?;
         Ok((listed, found))
     }
 
@@ -401,7 +410,7 @@ impl DeviceManager {
         remove: &proto::RemoveDevice,
     ) -> Result<proto::ChangeDeviceReply, BootError> {
         let Some(path) = self.listed_as(&remove.path) else {
-            return refused(Path::new(&remove.path), Code::DeviceNotFound, Code::DeviceNotFound.what());
+            return self.remove_again(Path::new(&remove.path), remove.dry_run);
         };
         let reply = reply(&path, false);
         if let Some(index) = self.set.caches.iter().position(|cache| cache.path() == path) {
@@ -438,6 +447,19 @@ impl DeviceManager {
         Ok(reply)
     }
 
+    /// A repeated removal lets a running erasure go on, and gives up one that has stopped.
+    fn remove_again(&self, path: &Path, is_dry_run: bool) -> Result<proto::ChangeDeviceReply, BootError> {
+        let erasures = self.set.failures.erasures_at(path);
+        let Some((_, first)) = erasures.first() else {
+            return refused(path, Code::DeviceNotFound, Code::DeviceNotFound.what());
+        };
+        for (id, _) in erasures.iter().filter(|(_, erasure)| !is_dry_run && !erasure.problem.is_empty()) {
+            tracing::warn!(device = %path.display(), "the erasure is given up, so the device may keep its data");
+            self.set.failures.end_erasure(*id);
+        }
+        Ok(reply(Path::new(&first.device), false))
+    }
+
     fn remove_cache(&mut self, index: usize, is_dry_run: bool) -> Result<(), BootError> {
         let (cache, path) = (&self.set.caches[index], self.set.caches[index].path().to_owned());
         let known = self.set.store_ids();
@@ -461,16 +483,16 @@ impl DeviceManager {
         if is_dry_run {
             return Ok(());
         }
+        let erasure = cache.device_id().zip(cache.file.clone().ok()).filter(|_| !cache.is_disconnected);
+        if let Some((id, _)) = erasure {
+            self.set.begin_erasure(id, &path)?;
+        }
         self.change_list(|changes| changes.remove(&path))?;
         self.set.retire(&path);
-        let cache = self.take_cache(index);
+        drop(self.take_cache(index));
         tracing::info!(device = %path.display(), "the device is removed");
-        cache
-            .file
-            .iter()
-            .filter(|_| !cache.is_disconnected)
-            .try_for_each(|file| erase(&**file, self.set.pool))
-            .map_err(|source| BootError::Format { path, source })
+        erasure.into_iter().for_each(|(id, file)| self.set.erase_removed(id, file));
+        Ok(())
     }
 
     /// Takes a cache device out of use, and waits until the shards have ended their read caches on it.
@@ -511,21 +533,20 @@ impl DeviceManager {
             return Ok(());
         }
         let (works, capacity) = (self.close_stores(index), &self.set.capacities[index]);
-        let (path, whole) = (capacity.listed.path.clone(), capacity.file().map(Region::whole));
-        let erasure = capacity.id.zip(whole).filter(|_| works);
+        let path = capacity.listed.path.clone();
+        let erasure = capacity.id.zip(capacity.file().cloned()).filter(|_| works);
         if let Some((id, _)) = erasure {
-            let recorded = self.set.failures.begin_erasure(id, &path);
-            recorded.map_err(|source| BootError::System { what: "recording an erasure", source })?;
+            self.set.begin_erasure(id, &path)?;
         }
         self.change_list(|changes| changes.remove(&path))?;
         self.set.retire(&path);
         self.process.stores.retain(|store| !self.set.capacities[index].has(store.id));
         self.set.capacities.remove(index);
-        let erased = erasure.map_or(Ok(()), |(id, whole)| self.set.erase_removed(id, &whole));
-        tracing::info!(device = %path.display(), is_erased = works && erased.is_ok(), "the device is removed");
+        tracing::info!(device = %path.display(), is_erased = erasure.is_some(), "the device is removed");
+        erasure.into_iter().for_each(|(id, file)| self.set.erase_removed(id, file));
         let shared = self.share_idle_cache();
         self.publish();
-        erased.and(shared)
+        shared
     }
 
     fn upgrade(&self, store: StoreId, format: StoreFormat) -> Result<(), BootError> {

@@ -15,11 +15,12 @@ use xsan_formats::proto;
 
 use super::DeviceSet;
 use super::survey::stranger;
+use crate::disk::buffers::BufferPool;
 use crate::disk::device::{DeviceError, FileDevice};
 use crate::io::Device;
 use crate::shard::boot::BootError;
 use crate::shard::stores::STORE_BYTES_MIN;
-use crate::store::{Content, Store, read_superblock};
+use crate::store::{Content, Store, claimed_id, read_superblock};
 
 /// The kinds of disks that the kernel names in the order in which it finds them.
 /// Loop devices, LVM and md are not among them: such a device may be a snapshot of a store.
@@ -62,6 +63,30 @@ impl Seen {
 /// The identity of a device with this superblock. A cache device of release 0.2.0 has the id of its store.
 pub(super) fn device_id(store: StoreId, role: superblock::Role) -> StoreId {
     if role == superblock::Role::Cache { StoreId(!store.0) } else { store }
+}
+
+/// Refuses to format devices with an XSAN store that is not among `given_up`. The error has the options for all of them.
+///
+/// A format draws a new id. So a command that is repeated cannot erase the store of its first run.
+pub fn check_named(
+    paths: &[PathBuf],
+    given_up: &[StoreId],
+    pool: &'static BufferPool,
+) -> Result<(), BootError> {
+    let mut unnamed = Vec::new();
+    // The node creates a missing file of its own.
+    for path in paths.iter().filter(|path| path.exists()) {
+        let id = claimed_id(&FileDevice::open_read_only(path, STORE_BYTES_MIN)?, pool);
+        let id = id.map_err(|source| BootError::Format { path: path.clone(), source })?;
+        unnamed.extend(id.filter(|id| !given_up.contains(id)).map(|id| (path, id)));
+    }
+    let Some(&(path, id)) = unnamed.first() else { return Ok(()) };
+    let others = unnamed[1..].iter().map(|(path, id)| format!(", and {} holds store {id}", path.display()));
+    let options = unnamed.iter().map(|(_, id)| format!(" --give-up-store {id}"));
+    let (others, options) = (String::from_iter(others), String::from_iter(options));
+    let content =
+        format!("holds store {id} of XSAN{others}; nothing was formatted; to lose that data, add{options}");
+    Err(BootError::Foreign { path: path.clone(), content, code: Code::StoreNotNamed })
 }
 
 /// The directories in which the kernel lists the block devices of the host.

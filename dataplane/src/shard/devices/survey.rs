@@ -2,6 +2,7 @@
 //!
 //! Invariants
 //! - A device is formatted only if `identify` allows it. A missing key never causes a format.
+//! - A format erases a store only if the operator has named its id.
 //! - All devices are checked before any of them is written to.
 //! - A store with a missing or unreadable device, or without its key, is reported as failed. The other stores serve.
 //!   The same holds for a new device whose index would not fit the memory.
@@ -20,7 +21,7 @@ use xsan_formats::ids::{ClusterId, NodeId, ShardIndex, StoreId};
 use super::caches::{self, Cache};
 use super::identify::{Identified, Use};
 use super::keys::{KeyError, NodeKeys};
-use super::look::device_id;
+use super::look::{check_named, device_id};
 use super::{Capacity, DeviceSet, Owner};
 use crate::disk::cipher::{self, Cipher};
 use crate::disk::device::{DeviceOptions, FileDevice};
@@ -92,10 +93,11 @@ impl DeviceSet {
     /// A device exists but cannot be used, or holds data that the operator has not allowed to delete.
     pub fn survey(&mut self, may_create: bool) -> Result<Survey, BootError> {
         let Identified { devices, changes, identities } = self.identify(may_create)?;
-        let (mut survey, mut capacities, mut caches, mut forced) =
-            (Survey::default(), Vec::new(), Vec::new(), Vec::new());
+        let forced = devices.iter().filter(|(_, usage)| matches!(usage, Use::Format));
+        let forced = Vec::from_iter(forced.map(|(device, _)| device.path.clone()));
+        check_named(&forced, &self.config.given_up, self.pool)?;
+        let (mut survey, mut capacities, mut caches) = (Survey::default(), Vec::new(), Vec::new());
         for (device, usage) in devices {
-            forced.extend(matches!(usage, Use::Format).then(|| device.path.clone()));
             match (self.open_for(&device, usage), device.role) {
                 (found, Role::Cache) => caches.push((device, found)),
                 (Err(error), Role::Capacity) if !is_lost(&error) => return Err(error),
@@ -335,6 +337,7 @@ impl DeviceSet {
         file: Arc<FileDevice>,
         superblock: &Superblock,
     ) -> Result<Cache, BootError> {
+        file.make_private();
         let path = || listed.path.clone();
         let cache = Cache::read(listed.clone(), file.clone(), superblock, self.pool);
         let cache = cache.map_err(|source| BootError::Format { path: path(), source })?.ok_or_else(|| {
@@ -400,6 +403,7 @@ impl DeviceSet {
         superblock: &Superblock,
         keys: &mut LazyKeys,
     ) -> Result<Option<Vec<StorePlan>>, BootError> {
+        file.make_private();
         let (mut regions, lost) = self.read_parts(file, superblock)?;
         // A device that was missing may have other stores than the node remembers.
         let shards = &mut self.capacities[index].shards;
@@ -438,6 +442,7 @@ impl DeviceSet {
     ) -> Result<Vec<StorePlan>, BootError> {
         self.check_memory(file)?;
         let keys = self.key_for_format(keys, file.path())?;
+        file.make_private();
         if let count @ 2.. = self.capacities[index].shards.len() {
             let regions = self.format_parts(file, count as u8, keys)?;
             return Ok(self.plan(index, regions, None));

@@ -18,7 +18,7 @@ use xsan_formats::units::PageRange;
 use super::*;
 use crate::disk::device::DeviceOptions;
 use crate::shard::stores::{self, Opened, may_lack_writes};
-use crate::store::{FormatParameters, OpenError, Store};
+use crate::store::{FormatParameters, OpenError, Store, claimed_id};
 
 mod identities;
 mod parts;
@@ -61,8 +61,24 @@ impl Host {
         identities.save(self.directory.path()).expect("it writes");
     }
 
+    /// Names these devices, and the stores that they have now.
     fn force_format(&mut self, names: &[&str]) {
         self.config.force_format = names.iter().map(|name| self.directory.path().join(name)).collect();
+        let pool = BufferPool::anonymous(8 << 20);
+        let id =
+            |path: &PathBuf| claimed_id(&FileDevice::open_read_only(path, 0).ok()?, pool).expect("it reads");
+        self.config.given_up = self.config.force_format.iter().filter_map(id).collect();
+    }
+
+    /// Waits until each erasure has ended or stopped. Returns the reasons of the latter.
+    fn wait_for_erasures(set: &DeviceSet) -> Vec<String> {
+        loop {
+            let problems = Vec::from_iter(set.failures.erasure_reports().into_iter().map(|one| one.problem));
+            if !problems.contains(&String::new()) {
+                return problems;
+            }
+            std::thread::yield_now();
+        }
     }
 
     /// Plans the stores like the start of a data process with one shard.
@@ -248,7 +264,10 @@ fn a_store_of_another_format_is_refused_with_its_own_error() {
         file.write_all_at(&bytes, offset).expect("it writes");
     }
     host.refused_with(Code::FormatUnsupported, "one");
+    host.config.force_format = vec![host.path("one")];
+    host.refused_with(Code::StoreNotNamed, "one");
     host.force_format(&["one"]);
+    assert_eq!(host.config.given_up, before);
     assert_ne!(host.ids().expect("the device is named with --force-format"), before);
 }
 
@@ -294,6 +313,25 @@ fn a_named_store_of_this_cluster_is_formatted_as_a_new_one() {
     let after = host.ids().expect("one is named");
     assert_eq!(after[0], before[0], "the store was not named");
     assert_ne!(after[1], before[1], "the named store was formatted");
+}
+
+/// The first command of a node was repeated while its data directory was absent, and erased its stores.
+#[test]
+fn a_format_erases_only_the_stores_that_it_names() {
+    let mut host = Host::new(&PAIR);
+    host.ids().expect("empty devices");
+    host.force_format(&["capacity", "cache"]);
+    let ids = host.ids().expect("both are named");
+    host.forget();
+    host.refused_with(Code::StoreNotNamed, "capacity");
+    let refusal = host.ids().expect_err("the command names the earlier stores").to_string();
+    host.force_format(&["capacity", "cache"]);
+    let [store, cache] = host.config.given_up[..] else { panic!("{:?}", host.config.given_up) };
+    assert!(refusal.ends_with(&format!("add --give-up-store {store} --give-up-store {cache}")), "{refusal}");
+    host.config.given_up.pop();
+    host.refused_with(Code::StoreNotNamed, "cache");
+    host.force_format(&[]);
+    assert_eq!(host.ids().expect("nothing was formatted"), ids);
 }
 
 #[test]

@@ -60,7 +60,20 @@ pub fn list(nodes: &[NodeStatus]) -> String {
                 row.into_iter().chain([journals, Amount(cache.read_cache_bytes).to_string()]).collect(),
             );
         }
+        for erasure in &status.erasures {
+            let state = if erasure.problem.is_empty() {
+                format!("erasing, {} %", erasure.percent)
+            } else {
+                "not erased".into()
+            };
+            rows.push(
+                [name(status), &erasure.device, "-", "removed", &state, "-", "-", "-", "-", "-", "-"]
+                    .map(String::from)
+                    .into(),
+            );
+        }
         let stores = status.stores.iter().map(|store| (&store.device, &store.problem));
+        let stores = stores.chain(status.erasures.iter().map(|erasure| (&erasure.device, &erasure.problem)));
         let all = stores.chain(status.caches.iter().map(|cache| (&cache.device, &cache.problem)));
         for (device, problem) in all.filter(|(_, problem)| !problem.is_empty()) {
             problems += &format!("\n{} {device}: {problem}", name(status));

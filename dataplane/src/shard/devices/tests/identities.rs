@@ -241,6 +241,7 @@ fn force_format_acts_once_and_only_for_the_disk_that_had_the_path() {
     host.swap("sda", "sdb");
     assert_eq!(host.ids().expect("its own stores"), formatted);
     host.change_identities(|all| all.known[0].is_spared = false);
+    host.force_format(&["sda"]);
     let again = host.ids().expect("the store is given up");
     assert!(again[0] != formatted[0] && again[1] == ids[1], "{again:?}");
 }

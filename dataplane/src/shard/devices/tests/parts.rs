@@ -123,10 +123,16 @@ fn an_interrupted_erasure_ends_at_the_next_start_unless_the_store_is_still_liste
     assert!(has_superblock(&host, &parts[2]));
     host.config.storage.devices.remove(0);
     host.rename("fast", "away");
-    host.ids().expect("it opens without the disk");
+    let stopped = |host: &Host| Host::wait_for_erasures(&host.survey("c", 1, 1).expect("it opens").0);
+    assert!(matches!(&stopped(&host)[..], [problem] if problem.ends_with("does not exist")));
     host.rename("away", "fast");
+    parts
+        .iter()
+        .for_each(|part| file(&host).write_all_at(b"secret", part.end() - (2 << 20)).expect("it writes"));
+    assert!(stopped(&host).is_empty() && host.failures().erasures().is_empty());
     assert_eq!(host.ids().expect("it opens"), ids[3..]);
-    assert!(!parts.iter().any(|part| has_superblock(&host, part)) && host.failures().erasures().is_empty());
+    let (content, zeroes) = (fs::read(host.path("fast")).expect("it reads"), vec![0; 1 << 20]);
+    assert!(content.chunks(zeroes.len()).all(|piece| *piece == zeroes), "the device keeps data");
 }
 
 /// The process may end before the idle stores of a device have recorded their failures.
