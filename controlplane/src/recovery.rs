@@ -8,7 +8,7 @@
 //! - A node with the new number starts no election before its log has the recovery.
 //! - A recovery that was interrupted can be repeated. It asks the other nodes with the former number.
 
-pub mod format;
+pub mod devices;
 pub mod reseed;
 mod rivals;
 
@@ -78,9 +78,11 @@ pub enum RecoveryError {
     #[error("file {path}: is older than the devices: {change}; restore all nodes from a newer backup")]
     BackupOutdated { path: PathBuf, change: String },
     #[error(
-        "{device} is not formatted: store {store} has the only complete copy of parts of {volumes}; start the node without --force-format and use xsan-cli device remove, or add --give-up-store {store} to lose that data, whose groups then serve nothing until xsan-cli node remove --force gives up this node"
+        "{device} is not formatted: store {store} has the only complete copy of parts of {volumes}; start the node without --force-format and use xsan-cli device remove, or add --give-up-store {store} --lose-only-copy to lose that data, whose groups then serve nothing until xsan-cli node remove --force gives up this node"
     )]
     OnlyCopy { device: String, store: StoreId, volumes: String },
+    #[error("the configuration no longer lists {device}, whose store {store} has replicas of {volumes}")]
+    Dropped { device: String, store: StoreId, volumes: String },
     #[error("node at {address}: {message}")]
     Rejoin { address: SocketAddr, code: Code, message: String },
 }
@@ -100,6 +102,7 @@ impl RecoveryError {
             | Self::BackupOutdated { .. }
             | Self::NotConfirmed => Code::RecoveryRefused,
             Self::OnlyCopy { .. } => Code::DeviceNeeded,
+            Self::Dropped { .. } => Code::StoreDropped,
             Self::Backup { .. } => Code::FileUnusable,
             Self::Recovered { .. } => Code::NodeFenced,
             Self::Rejoin { code, .. } => *code,

@@ -24,7 +24,7 @@ use super::args::Args;
 use super::data_dir::DataDir;
 use super::entry::Entry;
 use super::error::NodeError;
-use super::{ports, recover};
+use super::{leave, ports, recover};
 
 /// Number of the first node of a cluster. The cluster assigns the numbers of all other nodes.
 const FOUNDER: NodeId = NodeId(1);
@@ -70,7 +70,8 @@ pub fn plan(args: &Args, default_file: &Path) -> Result<Plan, NodeError> {
             let Cluster { node_id: node, cluster_id: cluster, .. } = remembered.cluster;
             return Err(NodeError::Exists { data_dir, node, cluster });
         }
-        if founds_or_joins {
+        // A node that has left has no keys any more. Each start reports that it has left.
+        if founds_or_joins && !leave::has_left(&data_dir) {
             check_repeated_start(args, named.as_deref(), &remembered)?;
         }
         later_start(args, named, default_file, remembered)?
@@ -123,6 +124,7 @@ fn apply_options(args: &Args, config: &mut NodeConfig) -> Result<(), NodeError> 
         None => Startup::Init,
     };
     config.force_format = args.force_format.iter().map(|path| absolute(path)).collect::<Result<_, _>>()?;
+    config.given_up = args.give_up_store;
     Ok(())
 }
 
@@ -191,6 +193,7 @@ fn later_start(
     let mut wanted = config.clone();
     apply_options(args, &mut wanted)?;
     config.force_format = std::mem::take(&mut wanted.force_format);
+    config.given_up = std::mem::take(&mut wanted.given_up);
     // A container repeats the options of its first start for ever.
     if (args.init_cluster || args.join_cluster) && remembered.established && !config.force_format.is_empty() {
         config.force_format.clear();

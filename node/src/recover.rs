@@ -1,11 +1,11 @@
-//! `--recover`, `--restore` and the check of `--force-format`: xsan-control does them, because only it knows Raft's log.
+//! `--recover`, `--restore` and the check of the devices: xsan-control does them, because only it knows Raft's log.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 
 use tokio::process::Command;
-use xsan_common::config::{NodeConfig, Startup};
+use xsan_common::config::{DeviceChanges, Identities, NodeConfig, Startup};
 use xsan_common::logging::output;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::StateBackup;
@@ -27,13 +27,34 @@ pub async fn run(
     Ok(NodeConfig::load(&config.cluster.data_dir)?)
 }
 
-/// Refuses `--force-format` for a store that has the only copy of some data, unless the operator gives it up.
-pub async fn check_format(control: &Path, config: &NodeConfig, args: &Args) -> Result<(), NodeError> {
-    if !config.established || config.force_format.is_empty() {
+/// Refuses a configuration that drops a store with replicas, and a format of the only copy of some data.
+///
+/// After a refusal the data directory has the settings of `before` again, because the operator may delete the file.
+pub async fn check_devices(
+    control: &Path,
+    config: &NodeConfig,
+    before: Option<&NodeConfig>,
+    args: &Args,
+) -> Result<(), NodeError> {
+    let (listed, identities) =
+        (DeviceChanges::load(config)?.0.devices(config), Identities::load(&config.cluster.data_dir)?);
+    let mut known = identities.iter().flat_map(|identities| &identities.known);
+    let keeps_all = known.all(|known| listed.iter().any(|device| device.path == known.device.path));
+    if !config.established || keeps_all && config.force_format.is_empty() {
         return Ok(());
     }
-    let given_up = args.give_up_store.iter().map(|id| id.to_string().into());
-    step(control, config, "--force-format", ["--check-format".into()].into_iter().chain(given_up)).await
+    let options = ["--check-devices"].into_iter().chain(args.lose_only_copy.then_some("--lose-only-copy"));
+    let checked = step(control, config, "this start", options.map(OsString::from)).await;
+    if let Some(before) = before.filter(|_| checked.is_err()) {
+        NodeConfig {
+            storage: before.storage.clone(),
+            dataplane: before.dataplane.clone(),
+            force_format: Vec::new(),
+            ..config.clone()
+        }
+        .save()?;
+    }
+    checked
 }
 
 /// Whether the directory has a log. A restore is then complete, or would replace newer state.
@@ -95,7 +116,8 @@ pub fn identify(config: &mut NodeConfig, file: &Path, args: &Args) -> Result<(),
     Ok(())
 }
 
-async fn step(
+/// Lets `program` do one job on the data directory, and waits for it.
+pub async fn step(
     program: &Path,
     config: &NodeConfig,
     what: &'static str,

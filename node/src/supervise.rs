@@ -221,6 +221,8 @@ fn start(program: &Program) -> std::io::Result<Child> {
     command.stdin(Stdio::null()).stderr(Stdio::piped());
     // An interrupt from the terminal must reach only xsan-node, which then stops its children in order.
     command.process_group(0);
+    // xsan-meta must not run on while a node that has left erases its devices.
+    command.kill_on_drop(true);
     child::kill_with_parent(&mut command);
     child::ignore_hangup_at_start(&mut command);
     command.spawn()

@@ -1,12 +1,13 @@
 //! A node knows its disks by their superblocks: they change their names, die, and are replaced.
 
 use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::node::NodeOptions;
+use xsan_tests::cluster::node::{FirstStart, NodeOptions, Security};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::support::wait::{Look, until};
 
@@ -131,12 +132,20 @@ fn the_only_store_of_a_node_returns_or_is_replaced_and_is_formatted_once() -> Re
     }
 
     let mut last = healthy_store(&cluster)?;
-    for (gives_up, formats) in [(false, true), (false, false), (true, true)] {
-        let give_up = format!("--give-up-store={last:016x}");
-        cluster.stop_node(0)?;
-        start(&mut cluster, &["--force-format", &path, &give_up][..2 + usize::from(gives_up)])?;
+    cluster.stop_node(0)?;
+    Answer::of(&mut cluster.node(0).later_command(&["--force-format", &path]))?
+        .refused_with(&[Code::StoreNotNamed], &[&path, &format!("add --give-up-store {last:016x}")])?;
+    let mut give_up = String::new();
+    for (round, formats) in [true, false, true].into_iter().enumerate() {
+        if formats {
+            give_up = format!("--give-up-store={last:016x}");
+        }
+        if round > 0 {
+            cluster.stop_node(0)?;
+        }
+        start(&mut cluster, &["--force-format", &path, &give_up])?;
         let store = healthy_store(&cluster)?;
-        ensure!((store != last) == formats, "with {gives_up}: {}", cluster.node(0).log_text()?);
+        ensure!((store != last) == formats, "in round {round}: {}", cluster.node(0).log_text()?);
         last = store;
     }
     ensure!(cluster.content(0, "vm", BYTES)? == content);
@@ -144,10 +153,11 @@ fn the_only_store_of_a_node_returns_or_is_replaced_and_is_formatted_once() -> Re
     // The option formatted the only copy of a third of this volume.
     cluster.create_volume("single", "1GiB", 1)?;
     let single = cluster.fill(1, "single", BYTES, 2)?;
+    let give_up = format!("--give-up-store={:016x}", cluster.status()?.nodes[1].stores[0].id);
     cluster.stop_node(1)?;
     let path = cluster.node(1).device_file().display().to_string();
-    let refused = Answer::of(&mut cluster.node(1).later_command(&["--force-format", &path]))?;
-    let words = [Code::DeviceNeeded.name(), "parts of single;", "--give-up-store"];
+    let refused = Answer::of(&mut cluster.node(1).later_command(&["--force-format", &path, &give_up]))?;
+    let words = [Code::DeviceNeeded.name(), "parts of single;", "--lose-only-copy"];
     ensure!(
         refused.exit_code == Some(78) && words.iter().all(|word| refused.stderr.contains(word)),
         "{refused:?}"
@@ -203,5 +213,126 @@ fn a_node_with_a_dead_disk_is_restored_with_its_other_disks() -> Result<()> {
     ensure!(cluster.content(0, "vm", BYTES)? == content);
     cluster.wait_finding("STORE_FAILED", &format!("{} is empty", dead.display()), true)?;
     ensure!(stores(&cluster)?.len() == 1 && cluster.status()?.nodes[1].stores.len() == 3);
+    cluster.stop()
+}
+
+fn is_zero(path: &Path) -> Result<bool> {
+    let zeroes = vec![0; 1 << 20];
+    Ok(fs::read(path)?.chunks(zeroes.len()).all(|piece| *piece == zeroes))
+}
+
+fn mode(path: &Path) -> Result<u32> {
+    Ok(fs::metadata(path)?.mode() & 0o777)
+}
+
+/// The first entry of `storage.devices` gave up the store in the data directory, and all I/O stopped.
+/// `device remove` left most data readable. A repeated first command erased the store. Added files had mode 644.
+#[test]
+fn no_edit_or_repeated_command_drops_a_store_and_a_removal_leaves_no_data() -> Result<()> {
+    let mut cluster = Cluster::start_with(1, NodeOptions::small())?;
+    cluster.create_volume("vm", "64MiB", 1)?;
+    let content = cluster.fill(0, "vm", BYTES, 1)?;
+    let [a, conf, absent] = ["a", "conf", "absent"].map(|name| disk(&cluster, 0, name));
+    let (data_dir, file) = (cluster.node(0).data_dir.clone(), cluster.node(0).device_file());
+    let [path, own] = [&a, &file].map(|path| path.display().to_string());
+    let first = fs::read(&conf)?;
+    let list = |devices: &[&String]| {
+        let mut config: Value = serde_json::from_slice(&first)?;
+        config["storage"]["devices"] =
+            devices.iter().map(|path| json!({ "path": path, "type": "ssd" })).collect();
+        anyhow::Ok(fs::write(&conf, config.to_string())?)
+    };
+    make_empty(&a)?;
+    fs::set_permissions(&a, fs::Permissions::from_mode(0o644))?;
+    cluster.stop_node(0)?;
+    list(&[&path])?;
+    let refused = Answer::of(&mut cluster.node(0).later_command(&[]))?;
+    refused.refused_with(&[Code::StoreDropped], &[&own, "replicas of vm"])?;
+    ensure!(refused.exit_code == Some(78) && is_zero(&a)?);
+    list(&[&own, &path])?;
+    start(&mut cluster, &[])?;
+    ensure!(cluster.content(0, "vm", BYTES)? == content);
+    for private in [&a, &file, &data_dir.join("node.json")] {
+        ensure!(mode(private)? == 0o600, "others can read {}", private.display());
+    }
+    for pid in cluster.processes()? {
+        ensure!(fs::read_to_string(format!("/proc/{pid}/coredump_filter"))?.trim() == "00000000");
+    }
+
+    let id = stores(&cluster)?.into_iter().find(|store| store.0 == file).context("it has no store")?.2;
+    cluster.stop_node(0)?;
+    fs::copy(&file, &absent)?;
+    let copy = absent.display().to_string();
+    let aside = disk(&cluster, 0, "aside");
+    fs::rename(&data_dir, &aside)?;
+    list(&[&copy])?;
+    let mut repeated = cluster.node(0).first_command("xsan-test", FirstStart::Init);
+    Answer::of(repeated.args(["--force-format", &copy]))?
+        .refused_with(&[Code::StoreNotNamed], &[&format!("add --give-up-store {id:016x}")])?;
+    ensure!(fs::read(&absent)? == fs::read(aside.join("data/store-0.img"))?, "the store has changed");
+    fs::remove_dir_all(&data_dir).and_then(|()| fs::rename(&aside, &data_dir))?;
+    list(&[&own, &path])?;
+    start(&mut cluster, &[])?;
+
+    // Replicas that have no other copy move only to another node.
+    cluster.add_node()?;
+    let removed = cluster.run(&format!("device remove node-001 {own} --yes --wait"))?;
+    ensure!(removed.contains("removed and erased") && is_zero(&file)?, "{removed}");
+    let add = ["device", "add", "node-001", &copy, "--force-format", &format!("--give-up-store={id:016x}")];
+    cluster.cli(&add[..5])?.refused_with(&[Code::StoreNotNamed], &[&format!("--give-up-store {id:016x}")])?;
+    cluster.cli(&add)?.succeeded()?;
+    ensure!(cluster.content(0, "vm", BYTES)? == content);
+    cluster.stop()
+}
+
+/// The files below `directory` that contain `secret`.
+fn files_with(directory: &Path, secret: &str) -> Result<String> {
+    let mut search = std::process::Command::new("grep");
+    Ok(Answer::of(search.args(["-rlaF", "--devices=skip", "-e", secret]).arg(directory))?.stdout)
+}
+
+/// A node that had left kept its data, the authority's key and the secrets of S3. A bundle had a token of its commands.
+#[test]
+fn a_node_that_has_left_keeps_no_data_and_no_key() -> Result<()> {
+    let configure = |config: &mut Value, data_dir: &Path| {
+        ssd_and_hdd(config, data_dir);
+        config["storage"]["smart_command"] = "TOKEN=opensesame false".into();
+    };
+    let options = NodeOptions { security: Security::Secure, configure, ..NodeOptions::small() };
+    let mut cluster = Cluster::start_with(2, options)?;
+    cluster.create_volume("vm", "64MiB", 1)?;
+    let content = cluster.fill(0, "vm", 4 * BYTES, 1)?;
+    let key = cluster.cli_json(&["key", "create", "backup", "--buckets", "*"])?;
+    let (data_dir, disks) =
+        (cluster.node(1).data_dir.clone(), ["a", "b"].map(|name| disk(&cluster, 1, name)));
+    let secrets = [key["secret_key"].as_str().context("it has no secret")?, "PRIVATE KEY"];
+    until("the secrets to reach the node", SETTLE_DEADLINE, || {
+        let found = secrets.iter().map(|secret| files_with(&data_dir, secret)).collect::<Result<Vec<_>>>()?;
+        Ok(if found.contains(&String::new()) { Look::NotYet(format!("{found:?}")) } else { Look::Done(()) })
+    })?;
+    let bundle = cluster.directory().join("bundle.tar.gz").display().to_string();
+    cluster.debug(&["bundle", &bundle])?.succeeded()?;
+    let all = Answer::of(std::process::Command::new("tar").args(["-xzOf", &bundle]))?.succeeded()?.stdout;
+    ensure!(all.contains("smart_command") && !all.contains("opensesame"), "the bundle has the token");
+
+    // One disk is missing when the node erases them.
+    let away = disk(&cluster, 1, "away");
+    fs::rename(&disks[1], &away)?;
+    cluster.run("node remove node-002 --yes --wait")?;
+    until("the node to end", RESYNC_DEADLINE, || {
+        let log = cluster.node(1).log_text()?;
+        Ok(if log.contains("the erasure cannot run") { Look::Done(()) } else { Look::NotYet(log) })
+    })?;
+    ensure!(cluster.node(1).log_text()?.contains(Code::ErasureUnfinished.name()) && !is_zero(&away)?);
+    cluster.kill_node(1)?;
+    fs::rename(&away, &disks[1])?;
+    Answer::of(&mut cluster.node(1).later_command(&[]))?
+        .refused_with(&[Code::NodeRemoved], &["has erased"])?;
+    ensure!(is_zero(&disks[0])? && is_zero(&disks[1])?, "a disk keeps data");
+    for secret in secrets {
+        ensure!(files_with(&data_dir, secret)?.is_empty(), "{}", files_with(&data_dir, secret)?);
+    }
+    cluster.forget_last_node();
+    ensure!(cluster.content(0, "vm", content.len())? == content);
     cluster.stop()
 }

@@ -68,6 +68,11 @@ pub async fn remove(client: &ControlClient, options: RemoveOptions, as_json: boo
             format!("node {name} is leaving: {}; xsan-cli node list shows the progress", show::moves(&plan))
         }
     };
+    if wait && !force {
+        note(format_args!(
+            "note: if {name} runs, it now erases its keys and devices; its log reports the end"
+        ));
+    }
     if force {
         text = format!("{}\n{text}", consequences(&plan));
     }
@@ -82,7 +87,8 @@ fn consequences(plan: &NodePlan) -> String {
 
 fn question(plan: &NodePlan, force: bool) -> String {
     let losses = if force { format!("{}\n", consequences(plan)) } else { String::new() };
-    format!("{losses}Remove node {} ({})?", plan.name, show::moves(plan))
+    let erasure = if force { "" } else { ", and erase its devices" };
+    format!("{losses}Remove node {} ({}){erasure}?", plan.name, show::moves(plan))
 }
 
 /// Returns the node with this name or number, and addresses of some other nodes.
@@ -236,7 +242,10 @@ mod tests {
             "{}",
             question(&plan, true)
         );
-        assert_eq!(question(&plan, false), "Remove node node-003 (no replica to move)?");
+        assert_eq!(
+            question(&plan, false),
+            "Remove node node-003 (no replica to move), and erase its devices?"
+        );
     }
 
     #[test]
