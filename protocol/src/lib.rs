@@ -12,8 +12,9 @@ mod secrets;
 pub mod status;
 
 pub use xsan_formats::{
-    backoff, backup, checksum, cold, command, disk, error, feature, ids, latency, limits, map, mirrors,
-    mutation, nvme, objects, placement, policy, probe, retention, roster, selection, tpm, units, wire,
+    backoff, backup, checksum, cold, command, disk, error, feature, guests, ids, latency, limits, map,
+    mirrors, mutation, nvme, objects, placement, policy, probe, retention, roster, selection, tpm, units,
+    wire,
 };
 
 /// All messages and services.

@@ -94,6 +94,9 @@ errors! {
     34  BackupUnencrypted   Never   "the source is encrypted, and its backup would not be" "give a passphrase with --key-file; to store the data unencrypted, give --allow-unencrypted";
     35  DiskIncomplete      Never   "the file of a pool is an overlay, and the other files of its disk cannot come along" "follow the message; to take only the bytes of this file, give --alone";
     36  ImageAmbiguous      Never   "the file may be a raw disk or an image, and its name does not say which" "give --format raw to copy its bytes, or --detect to unpack and convert it as its content suggests";
+    47  PointsDiffer        Never   "the snapshots have one name, but were taken at different times" "choose snapshots of xsan-cli vm snapshot or of a schedule, or roll back single disks with xsan-cli snapshot rollback";
+    48  VolumeDeleted       Never   "the volume is deleted, and only its scheduled snapshots remain" "clone one of them with xsan-cli volume clone, or free their space with xsan-cli volume delete --now";
+    49  DiskUntranslated    Never   "a disk in the guest's definition has no known volume at this site" "leave it out with xsan-cli mirror guest --without DISK, and give the guest the right disk before it starts";
 
     100 ClusterIdMismatch   Never   "the node belongs to another cluster" "correct --cluster-id or --join-address";
     101 NodeIdTaken         Never   "another node of the cluster already has this name" "give this node another name with --node-id; if it has lost its data directory, first run xsan-cli node remove --force NODE";

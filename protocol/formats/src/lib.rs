@@ -20,7 +20,7 @@ pub mod command;
 pub mod disk;
 pub mod error;
 pub mod feature;
-mod guests;
+pub mod guests;
 pub mod ids;
 pub mod latency;
 pub mod limits;

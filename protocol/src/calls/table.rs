@@ -36,10 +36,10 @@ cluster! {
     ResizeVolume: Tenant changes Repeatable,
         tenant(name: volume) -> whole,
         sdk[resize_volume(request) -> Volume];
-    /// Like `delete_volume`. Returns the names of the snapshots that were deleted with it.
+    /// Deletes a volume, with `now` also its scheduled snapshots. The reply names its snapshots and guests.
     DeleteVolume: Tenant changes Once,
         tenant(name: volume) -> whole,
-        sdk[delete_volume_and_list(name: &str) -> Vec<String> = snapshots];
+        sdk[delete_volume_with(name: &str, now: bool) -> DeleteVolumeReply];
     /// Renames a volume. No client may have it open.
     RenameVolume: Tenant changes Once, needs POLICIES "volumes can be renamed",
         tenant(name: volume, new_name: volume) -> whole,

@@ -221,6 +221,12 @@ pub enum StateError {
     HasClones { name: String, clones: Vec<String> },
     #[error("{name} is a snapshot, which never changes; clone it, and change the clone")]
     SnapshotReadOnly { name: String },
+    #[error("volume {name} is deleted, and only carries its scheduled snapshots")]
+    VolumeDeleted { name: String },
+    #[error(
+        "{one} and {other} were taken at different times, so together they are a state that never existed"
+    )]
+    PointsDiffer { one: String, other: String },
     #[error("{name} is a volume; name one of its snapshots")]
     NotASnapshot { name: String },
     #[error(
@@ -481,6 +487,8 @@ impl StateError {
             Self::HasSnapshots { .. } => Code::HasSnapshots,
             Self::HasClones { .. } => Code::HasClones,
             Self::SnapshotReadOnly { .. } => Code::SnapshotReadOnly,
+            Self::VolumeDeleted { .. } => Code::VolumeDeleted,
+            Self::PointsDiffer { .. } => Code::PointsDiffer,
             Self::PolicyNotFound { .. } | Self::StoreRemoved { .. } => Code::NotFound,
             Self::PolicyInUse { .. } | Self::PolicyOfStore { .. } => Code::PolicyInUse,
             Self::MinimumAboveMaximum { .. } => Code::InvalidArgument,
@@ -594,7 +602,9 @@ impl StateError {
             | Self::FileSnapshotNotFound { name }
             | Self::SnapshotExists { name }
             | Self::HasClones { name, .. }
+            | Self::PointsDiffer { other: name, .. }
             | Self::SnapshotReadOnly { name } => format!("snapshot {name}"),
+            Self::VolumeDeleted { name } => format!("volume {name}"),
             Self::MinimumAboveMaximum { object, .. }
             | Self::ReplicasBelowCode { object, .. }
             | Self::RoomsNeed { object, .. }

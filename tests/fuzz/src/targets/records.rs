@@ -161,7 +161,7 @@ fn messages() -> Vec<proto::LinkMessage> {
         Body::OpenVolumeReply(proto::OpenVolumeReply { volume, map_version: 8 }),
         Body::CloseVolume(proto::CloseVolume { volume: 1, is_stopping: false }),
         Body::RenewSessions(proto::RenewSessions { volume: 1 }),
-        Body::VhostSocketRequest(proto::VhostSocketRequest { volume: 1, close: true }),
+        Body::VhostSocketRequest(proto::VhostSocketRequest { volume: 1, close: true, names_cluster: true }),
         Body::VhostSocketReply(proto::VhostSocketReply { path: "/var/lib/xsan/vhost/1.sock".to_owned() }),
         Body::Error(proto::LinkError { code: 304, object: "volume vm-9".to_owned(), message: String::new() }),
         Body::Proposals(proto::GroupProposals {

@@ -110,6 +110,7 @@ fn commands_and_replies_survive_their_encoding() {
         ),
         Command::ResizeVolume(ResizeVolume { name: "v".into(), size_bytes: 5, allow_shrink: true }),
         Command::DeleteVolume(DeleteVolume { volume: 1 }),
+        Command::RetireVolume(proto::command::RetireVolume { volume: 1, unix_ms: 2 }),
         Command::RenameVolume(RenameVolume { volume: 1, name: "w".into() }),
         Command::ServePool(ServePool { volume: 1, pool: "p".into() }),
         Command::LockFile(LockFile {
