@@ -2,17 +2,23 @@
 //!
 //! The cluster keeps them from feature level 5 on. Below it, they are in the records of the mount.
 //! Such a record counts on this host until it has moved to the cluster, or the owner is changed here again.
+//!
+//! Invariant: other users have no right to a file, unless an operator has let them read the directory of its pool.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use xsan_protocol::proto::{FileOwner, ListPoolReply};
+use xsan_protocol::proto::{FileOwner, ListPoolReply, Volume};
 
-use super::{Names, ROOT, volume_of};
+use super::{DIRECTORY, Names, ROOT, volume_of};
 use crate::pool::calls::{Errno, for_content, for_names, if_supported};
 
 /// Time between two attempts to move the owners of the mount to the cluster.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
+/// Other users may only pass through: swtpm runs as one of them, and its directory is in the pool.
+const DIRECTORY_MODE: u16 = 0o771;
+const OTHERS: u16 = 0o007;
+const OTHERS_READ: u16 = 0o004;
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Owner {
@@ -36,8 +42,17 @@ impl Names {
         let shared = reply.owners.get(&volume_of(ino));
         let shared =
             shared.map(|owner| Owner { uid: owner.uid, gid: owner.gid, mode: permissions(owner.mode) });
-        let default = Owner { uid: 0, gid: self.group, mode: if is_directory { 0o775 } else { 0o660 } };
-        self.known.owners.get(ino).or(shared).unwrap_or(default)
+        let mode = if is_directory { DIRECTORY_MODE } else { 0o660 };
+        let owner = self.known.owners.get(ino).or(shared).unwrap_or(Owner { uid: 0, gid: self.group, mode });
+        let is_public = |parent: &Volume| {
+            self.owner(DIRECTORY + u64::from(parent.id), true, reply).mode & OTHERS_READ != 0
+        };
+        // A umask gives most new files to all users, and their names are easy to guess.
+        if is_directory || reply.parents.iter().any(is_public) {
+            owner
+        } else {
+            Owner { mode: owner.mode & !OTHERS, ..owner }
+        }
     }
 
     /// Changes the owner or the permissions of a file. libvirt gives a guest's disks to the guest's user.
