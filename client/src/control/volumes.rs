@@ -27,16 +27,27 @@ impl ControlClient {
         self.ensure_pool(pool, directory).await.map(drop)
     }
 
+    /// Deletes a volume. Its scheduled snapshots stay for their period.
     pub async fn delete_volume(&self, name: &str) -> Result<(), ClientError> {
-        self.delete_volume_and_list(name).await.map(drop)
+        self.delete_volume_with(name, false).await.map(drop)
     }
 
-    /// Like `delete_volume`. The reply names the snapshots that went with it, and the guests that had it.
-    pub async fn delete_volume_and_report(
+    /// Deletes a volume with its scheduled snapshots.
+    pub async fn delete_volume_now(&self, name: &str) -> Result<(), ClientError> {
+        self.delete_volume_with(name, true).await.map(drop)
+    }
+
+    /// Like `delete_volume`. Returns the names of the snapshots that were deleted with it.
+    pub async fn delete_volume_and_list(&self, name: &str) -> Result<Vec<String>, ClientError> {
+        Ok(self.delete_volume_with(name, false).await?.snapshots)
+    }
+
+    /// Like `get_mirror_guest`, with the volumes that the definition names.
+    pub async fn describe_mirror_guest(
         &self,
-        name: &str,
-    ) -> Result<proto::DeleteVolumeReply, ClientError> {
-        self.call::<calls::DeleteVolume>(proto::DeleteVolumeRequest { name: name.to_owned() }).await
+        request: proto::GetMirrorGuestRequest,
+    ) -> Result<proto::GetMirrorGuestReply, ClientError> {
+        self.call::<calls::GetMirrorGuest>(request).await
     }
 
     /// Takes snapshots of several volumes at one point in time. Each name is VOLUME@SNAPSHOT.

@@ -42,6 +42,7 @@ pub use create::{
     Batch, CreateOptions, Deletions, Outcome, Plan, Planned, Saved, create, create_batch, plan, plan_batch,
 };
 pub use delete::{DeleteOptions, delete};
+pub use guests::definition::mirrored::mirrored_definition;
 pub use guests::{RestoredGuest, RestoredImage, libvirt_uri, restore_guest};
 pub use list::{Listing, PointState, list, list_sources, verify};
 pub use packing::Passphrase;

@@ -7,9 +7,12 @@ use std::ops::Range;
 use std::path::Path;
 
 use roxmltree::{Document, Error, Node};
+use xsan_protocol::guests::SocketName;
 use xsan_protocol::proto::{CapturedGuest, GuestRecord};
 
 use super::{Content, Image};
+
+pub mod mirrored;
 
 /// The name of the image with the state of a TPM. The XML does not name its file.
 const TPM: &str = "tpm";
@@ -57,8 +60,8 @@ fn image_of<'a>(layer: Node<'_, '_>, source: Node<'_, '_>, images: &'a [Image]) 
             source.attribute("name")?.split('~').next()?.to_owned()
         }
         "vhostuser" => {
-            let id = Path::new(source.attribute("path")?).file_stem()?.to_str()?.parse::<u32>().ok()?;
-            return images.iter().find(|image| image.id == id);
+            let id = SocketName::of(Path::new(source.attribute("path")?))?.volume.0;
+            return images.iter().find(|image| image.id == id && id != 0);
         }
         _ => return None,
     };
@@ -145,7 +148,11 @@ impl Edits {
         let volume = &to.volumes[&image.volume];
         match layer.attribute("type") {
             Some("file") => self.set(source, "file", &to.files[volume]),
-            Some("volume") => self.set(source, "volume", volume.split_once('/').unwrap_or_default().1),
+            Some("volume") => {
+                let (pool, file) = volume.split_once('/').unwrap_or_default();
+                self.set(source, "pool", pool);
+                self.set(source, "volume", file);
+            }
             Some("vhostuser") => self.set(source, "path", to.sockets.get(volume).map_or("", String::as_str)),
             _ => {
                 let is_plain = to.name.len() <= xsan_protocol::limits::NAME_BYTES_MAX
