@@ -59,6 +59,7 @@ use xsan_control_runtime::security::Security;
 use xsan_control_runtime::socket::bind;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::guests::ClusterTag;
 use xsan_protocol::ids::{ClusterId, NodeId};
 use xsan_protocol::placement::DEFAULT_FAILURE_DOMAIN;
 use xsan_protocol::proto::raft_server::RaftServer;
@@ -331,6 +332,7 @@ impl ControlNode {
             Arc::clone(&link),
             Nodes::new(channels.clone()),
             settings.data_dir.clone(),
+            ClusterTag::of(&ClusterId { founding: settings.founding_of_stores, ..settings.cluster.clone() }),
         );
         let socket = Arc::new(sockets.udp);
         let addresses = channels.addresses.clone();

@@ -381,8 +381,9 @@ impl Control {
                 self.ask(Some(request_id), Question::Block { group: GroupId(query.group), key })
             }
             Some(Body::VhostSocketRequest(request)) => {
-                let volume = VolumeId(request.volume);
-                self.ask(Some(request_id), Question::VhostSocket { volume, close: request.close })
+                let (volume, close, names_cluster) =
+                    (VolumeId(request.volume), request.close, request.names_cluster);
+                self.ask(Some(request_id), Question::VhostSocket { volume, close, names_cluster })
             }
             other => {
                 tracing::warn!(?other, "the control process sent an unexpected message");

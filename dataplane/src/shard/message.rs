@@ -164,7 +164,7 @@ pub enum Question {
     /// Where a block is stored on this node.
     Block { group: GroupId, key: BlockKey },
     /// Open or close the socket for virtual machines. Only the shard that has the socket does it.
-    VhostSocket { volume: VolumeId, close: bool },
+    VhostSocket { volume: VolumeId, close: bool, names_cluster: bool },
 }
 
 /// One shard's part of the answer to a [`Question`].

@@ -34,10 +34,10 @@ impl Shard {
             }
             Question::Status => Report::Status(Box::new(self.status_now()), self.space_now()),
             Question::Block { group, key } => Report::Block(self.block_now(group, key)),
-            Question::VhostSocket { volume, close } => {
+            Question::VhostSocket { volume, close, names_cluster } => {
                 let is_own = self.vhost.has_socket(volume);
                 let change = if close { Gateway::close } else { Gateway::open };
-                Report::VhostSocket(is_own.then(|| change(&self.vhost, volume)))
+                Report::VhostSocket(is_own.then(|| change(&self.vhost, volume, names_cluster)))
             }
         }
     }

@@ -33,6 +33,7 @@ async fn server(directory: &Path) -> LinkServer {
         Arc::clone(&link),
         xsan_control_raft::peer::Nodes::new(channels.clone()),
         directory.to_owned(),
+        xsan_protocol::guests::ClusterTag::default(),
     );
     let probes = Probes::new(handle.clone(), channels.addresses.clone(), Default::default(), 0);
     LinkServer {
