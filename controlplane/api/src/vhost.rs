@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use xsan_control_core::timing::GATHER_WAIT;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto;
 use xsan_protocol::proto::link_message::Body;
 
@@ -46,7 +47,18 @@ async fn request(context: &Context, name: &str, close: bool) -> Result<String, A
     }
     let found = context.known(name).await;
     let volume = found.ok_or_else(|| ApiError::VolumeNotFound { name: name.to_owned() })?;
-    let body = Body::VhostSocketRequest(proto::VhostSocketRequest { volume: volume.0, close });
+    let state = context.handle.state();
+    // Until the upgrade is finished, a guest may move to a node that knows only the bare name.
+    let names_cluster = state.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+    let request = proto::VhostSocketRequest { volume: volume.0, close, names_cluster };
+    if names_cluster && !close && state.guests().has_bare_socket(volume) {
+        send(context, name, proto::VhostSocketRequest { names_cluster: false, ..request }).await?;
+    }
+    send(context, name, request).await
+}
+
+async fn send(context: &Context, name: &str, request: proto::VhostSocketRequest) -> Result<String, ApiError> {
+    let body = Body::VhostSocketRequest(request);
     match context.link.change(context.handle.for_real().await, body, GATHER_WAIT).await {
         Ok(Body::VhostSocketReply(reply)) => Ok(reply.path),
         Ok(Body::Error(error)) => {

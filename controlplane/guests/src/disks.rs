@@ -4,7 +4,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use xsan_control_core::state::ClusterState;
+use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::guests::{ClusterTag, SocketName};
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::{Access, ClusterMap, Volume};
 use xsan_protocol::proto::{self, HoldMode};
@@ -20,6 +24,8 @@ pub struct Paths {
     pub(super) data_dir: PathBuf,
     /// Directories that have a subdirectory for each pool.
     pub(super) pool_roots: Vec<PathBuf>,
+    cluster: ClusterTag,
+    state: Arc<ClusterState>,
 }
 
 /// One image of a disk that is a volume.
@@ -42,7 +48,12 @@ impl Guests {
             if self.data_dir.join("pool.lock").exists() { mounted_roots() } else { Vec::new() };
         // Guests keep their files when xsan-pool has ended.
         pool_roots.extend(self.pool_root());
-        Paths { data_dir: self.data_dir.clone(), pool_roots }
+        Paths {
+            data_dir: self.data_dir.clone(),
+            pool_roots,
+            cluster: self.cluster,
+            state: self.handle.state(),
+        }
     }
 }
 
@@ -77,8 +88,18 @@ impl Paths {
                 Some((exported(export)?, is_node))
             }
             Source::VhostUser(socket) => {
-                let id = socket.file_stem()?.to_str()?.parse().ok()?;
-                Some((map.volumes.get(&VolumeId(id))?, is_own(socket)))
+                let SocketName { volume, cluster } = SocketName::of(socket)?;
+                // A definition from another site must not get the socket of the volume with its number.
+                let is_of_cluster = match cluster {
+                    Some(tag) => tag == self.cluster,
+                    None => {
+                        self.state.feature_level() < FeatureLevel::SAFE_DEFAULTS
+                            || self.state.guests().has_bare_socket(volume)
+                            || is_own(socket) && socket.exists()
+                    }
+                };
+                let is_disk = is_of_cluster && !self.state.properties().is_retired(volume);
+                Some((map.volumes.get(&volume).filter(|_| is_disk)?, is_own(socket)))
             }
             Source::Other => None,
         }

@@ -52,6 +52,7 @@ use messages::{Guest, Host, Request};
 use xsan_control_raft::handle::RaftHandle;
 use xsan_control_raft::peer::Nodes;
 use xsan_control_runtime::data_process::Link;
+use xsan_protocol::guests::ClusterTag;
 
 /// Wait before `xsan-libvirt` is started again, at first and at last.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
@@ -66,6 +67,7 @@ pub struct Guests {
     link: Arc<Link>,
     nodes: Nodes,
     data_dir: PathBuf,
+    cluster: ClusterTag,
     /// The last report of libvirt. `None`: libvirtd does not run.
     reports: watch::Sender<Option<Arc<Report>>>,
     /// Asks for a new report.
@@ -97,7 +99,13 @@ impl Report {
 
 impl Guests {
     /// Creates the state. Nothing runs before [`Self::spawn`].
-    pub fn new(handle: RaftHandle, link: Arc<Link>, nodes: Nodes, data_dir: PathBuf) -> Self {
+    pub fn new(
+        handle: RaftHandle,
+        link: Arc<Link>,
+        nodes: Nodes,
+        data_dir: PathBuf,
+        cluster: ClusterTag,
+    ) -> Self {
         let (reports, refresh, findings) = (watch::Sender::new(None), Arc::default(), Arc::default());
         let recorded = watch::Sender::new(Instant::now());
         Self {
@@ -105,6 +113,7 @@ impl Guests {
             link,
             nodes,
             data_dir,
+            cluster,
             reports,
             refresh,
             recorded,

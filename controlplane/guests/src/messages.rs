@@ -62,7 +62,8 @@ pub enum Request {
     Migrate {
         guest: String,
         uri: String,
-        memory_uri: String,
+        /// `None`: the memory goes through the connection to `uri`.
+        memory_uri: Option<String>,
     },
     /// Moves the UEFI variables of a guest to another file.
     MoveVariables {

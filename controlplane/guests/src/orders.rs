@@ -13,7 +13,7 @@ use xsan_control_core::timing::{GATHER_WAIT, LEADER_WAIT};
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::guest_command::{Nothing, Step};
 use xsan_protocol::proto::link_message::Body;
-use xsan_protocol::proto::{GuestRecord, GuestState, GuestTransport, HostPhase, VhostSocketRequest};
+use xsan_protocol::proto::{GuestRecord, GuestState, HostPhase, VhostSocketRequest};
 
 use super::libvirt::{self, LibvirtError};
 use super::messages::{Guest, Request, State};
@@ -220,7 +220,9 @@ impl Guests {
     /// Opens the vhost-user sockets of a guest, and shows its TPM and its files to libvirt.
     async fn prepare_disks(&self, record: &GuestRecord) -> Result<(), LibvirtError> {
         for image in record.seen().images.iter().filter(|image| image.bus == "vhost-user") {
-            let request = Body::VhostSocketRequest(VhostSocketRequest { volume: image.volume, close: false });
+            let (volume, names_cluster) = (image.volume, image.has_cluster_socket);
+            let request =
+                Body::VhostSocketRequest(VhostSocketRequest { volume, close: false, names_cluster });
             let answer = self.link.change(self.handle.for_real().await, request, GATHER_WAIT).await;
             if !matches!(answer, Ok(Body::VhostSocketReply(_))) {
                 return Err(refused(format!("the socket of its disk {} does not open", image.target)));
@@ -275,7 +277,8 @@ impl Guests {
             return Err(refused(format!("node {} does not answer", target.name)));
         }
         let address = target.address.to_string();
-        let (uri, memory_uri) = (migration.transport().uri(&address), GuestTransport::memory_uri(&address));
+        let (uri, memory_uri) =
+            (migration.transport().uri(&address), migration.transport().memory_uri(&address));
         libvirt::call_patiently::<()>(Request::Migrate { guest: guest.clone(), uri, memory_uri }).await?;
         let _ = timeout(LEADER_WAIT, states.wait_for(|state| order(state).is_none())).await;
         Ok(())

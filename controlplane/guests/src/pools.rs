@@ -35,7 +35,7 @@ const UNIT: &str = "xsan-pool.service";
 
 impl Guests {
     /// The directory in which this host has its pools, if it has had any.
-    pub(super) fn pool_root(&self) -> Option<PathBuf> {
+    pub fn pool_root(&self) -> Option<PathBuf> {
         let path = fs::read(self.data_dir.join("pool-directory")).ok()?;
         Some(OsString::from_vec(path).into()).filter(|path: &PathBuf| path.is_absolute())
     }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::Command;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::guests::SocketName;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::limits::GUEST_DEFINITION_BYTES_MAX;
 use xsan_protocol::proto::guest_command::{self, Nothing, Step};
@@ -149,6 +150,8 @@ impl Guests {
             format: one.disk.format.clone(),
             is_backing: !one.is_top,
             is_read_only: one.disk.is_read_only || one.volume.snapshot_of.is_some(),
+            has_cluster_socket: matches!(one.source, Source::VhostUser(path)
+                if SocketName::of(path).is_some_and(|name| name.cluster.is_some())),
         }));
         // libvirt names backing files only while the guest runs.
         if let Some(earlier) =

@@ -87,7 +87,7 @@ fn run(request: Request) -> Result<(), Failure> {
             answer(if is_saved { Ok(0) } else { guest.shutdown() }.map(drop)?)
         }
         Request::Migrate { guest, uri, memory_uri } => {
-            runs::migrate(connection, &guest, &uri, &memory_uri).and_then(answer)
+            runs::migrate(connection, &guest, &uri, memory_uri.as_deref()).and_then(answer)
         }
         Request::MoveVariables { guest, to } => {
             runs::move_variables(connection, &guest, &to).and_then(answer)

@@ -64,12 +64,18 @@ pub fn start(connection: &Connect, guest: &str, drops_save: bool) -> Result<(), 
 }
 
 /// The caller has checked that all disks are volumes. libvirt does not know that the files of pools are shared.
-pub fn migrate(connection: &Connect, guest: &str, uri: &str, memory_uri: &str) -> Result<(), Failure> {
+pub fn migrate(
+    connection: &Connect,
+    guest: &str,
+    uri: &str,
+    memory_uri: Option<&str>,
+) -> Result<(), Failure> {
     let guest = existing(connection, guest)?;
     let live = sys::VIR_MIGRATE_LIVE | sys::VIR_MIGRATE_PEER2PEER | sys::VIR_MIGRATE_AUTO_CONVERGE;
     let moved = sys::VIR_MIGRATE_PERSIST_DEST | sys::VIR_MIGRATE_UNDEFINE_SOURCE;
-    let flags = live | sys::VIR_MIGRATE_UNSAFE | if guest.is_persistent()? { moved } else { 0 };
-    Ok(guest.migrate_to_uri2(Some(uri), Some(memory_uri), None, flags, None, 0)?)
+    let tunnelled = if memory_uri.is_none() { sys::VIR_MIGRATE_TUNNELLED } else { 0 };
+    let flags = live | tunnelled | sys::VIR_MIGRATE_UNSAFE | if guest.is_persistent()? { moved } else { 0 };
+    Ok(guest.migrate_to_uri2(Some(uri), memory_uri, None, flags, None, 0)?)
 }
 
 /// Copies the UEFI variables of a guest that is shut off to `to`, and lets it use that file. The old one stays.

@@ -1,8 +1,10 @@
-//! Questions about the record of a guest. `guests.proto` declares it.
+//! Questions about the record of a guest. `guests.proto` declares it. Also the names of the sockets of its disks.
 
+use std::fmt;
+use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::ids::VolumeId;
+use crate::ids::{ClusterId, VolumeId};
 use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestState, GuestTransport};
 
 /// A guest is started on at most this many hosts, until an operator starts it again.
@@ -111,9 +113,51 @@ impl GuestTransport {
         }
     }
 
-    /// Where a guest's memory goes, with each transport.
-    pub fn memory_uri(address: &str) -> String {
-        format!("tcp://{}", host(address))
+    /// Where a guest's memory goes in plain. `None`: it goes through the encrypted connection to `uri`.
+    pub fn memory_uri(self, address: &str) -> Option<String> {
+        (self == Self::Tcp).then(|| format!("tcp://{}", host(address)))
+    }
+}
+
+/// The name of a vhost-user socket, such as `7-5c1e09a4b2d3.sock`. It has no volume's name, which may change.
+///
+/// Each cluster counts its volumes from 1. So a name without the cluster leads to another volume at another site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SocketName {
+    pub volume: VolumeId,
+    /// `None`: `7.sock`, as in the guests that were defined below feature level 8.
+    pub cluster: Option<ClusterTag>,
+}
+
+/// A cluster in the names of its sockets. It is short, because the path of a socket has at most 107 bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClusterTag(u64);
+
+impl ClusterTag {
+    /// Takes the id that the stores have, which no recovery changes.
+    pub fn of(cluster: &ClusterId) -> Self {
+        Self(cluster.digest() >> 16)
+    }
+}
+
+impl SocketName {
+    /// Reads the last part of a path.
+    pub fn of(path: &Path) -> Option<Self> {
+        let stem = path.file_name()?.to_str()?.strip_suffix(".sock")?;
+        let (volume, cluster) = match stem.split_once('-') {
+            Some((volume, tag)) => (volume, Some(ClusterTag(u64::from_str_radix(tag, 16).ok()?))),
+            None => (stem, None),
+        };
+        Some(Self { volume: VolumeId(volume.parse().ok()?), cluster })
+    }
+}
+
+impl fmt::Display for SocketName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.cluster {
+            Some(ClusterTag(tag)) => write!(f, "{}-{tag:012x}.sock", self.volume.0),
+            None => write!(f, "{}.sock", self.volume.0),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Mirrors between two clusters: their commands and their members. `security::outsiders` has the rights of a peer.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -9,7 +10,8 @@ use xsan_tests::cluster::node::NodeOptions;
 use xsan_tests::cluster::sites::Sites;
 use xsan_tests::cluster::{Cluster, SETTLE_DEADLINE};
 use xsan_tests::faults::switch::{Link, Ports};
-use xsan_tests::guests::hypervisor::Hypervisor;
+use xsan_tests::guests::hypervisor::{Bus, Hypervisor};
+use xsan_tests::guests::vhost;
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::load::nvme::{Controller, Identity, gateway};
@@ -275,6 +277,38 @@ fn a_pool_arrives_with_its_later_files_while_a_node_of_each_site_is_dead() {
     in_the_end(&sites.clusters[1], "mirror promote vms");
     assert_has(&sites.clusters[1], "xsan-pool/first.img", &first);
     assert_has(&sites.clusters[1], "xsan-pool/later.img", &later);
+}
+
+/// Regression: the definition had the other site's `1.sock`, so the guest ran on another guest's disk, and wrote to it.
+#[test]
+fn the_definition_of_a_guest_leads_to_its_own_disks_at_the_other_site() {
+    let sites = start([1, 1]);
+    let [a, b] = &sites.clusters;
+    let host = Hypervisor::start(a).unwrap();
+    host.libvirt.define("web", "none").unwrap();
+    host.add_disk(a, "web", Bus::VhostUser, "vda", "4MiB").unwrap();
+    host.add_disk(a, "web", Bus::Nbd, "vdb", "4MiB").unwrap();
+    host.libvirt
+        .virsh(&["attach-disk", "web", "/srv/local.img", "vdc", "--config", "--sourcetype", "file"])
+        .unwrap();
+    let content = a.fill(0, "vhost-user~web", PAGE, 1).unwrap();
+    for other in ["first", "second", "third"] {
+        b.create_volume(other, "4MiB", 1).unwrap();
+        ok(b, &format!("vm socket {other}"));
+    }
+    ok(a, "mirror create web --guest web --to site-b --every 1h");
+    sites.sync(0, "web").unwrap();
+    in_the_end(b, "mirror promote web");
+
+    refused(b, "mirror guest web web", Code::DiskUntranslated, "--without vdc");
+    let xml = ok(b, "mirror guest web web --without vdc");
+    let attribute = |start| xml.split_once(start).unwrap().1.split('\'').next().unwrap();
+    assert!(
+        Path::new(attribute("socket='")).starts_with(&b.node(0).data_dir) && !xml.contains("vdc"),
+        "{xml}"
+    );
+    let mut guest = vhost::Guest::connect(Path::new(attribute("type='unix' path='")), 1).unwrap();
+    assert!(guest.read(0, PAGE).unwrap() == content);
 }
 
 /// Regression: the limits of a volume delayed the last point, while no site served.

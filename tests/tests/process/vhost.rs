@@ -159,17 +159,26 @@ fn a_guest_gets_the_new_size_of_its_disk() {
 
 #[test]
 fn sockets_follow_their_volumes() {
-    let cluster = Cluster::start_small(1).unwrap();
+    let mut cluster = Cluster::start_small(1).unwrap();
     cluster.create_volume("vm", "64MiB", 1).unwrap();
     cluster.control().take_snapshot("vm@first").unwrap();
     let path = socket(&cluster, "vm");
+    // A new socket has no name that another cluster gives to its first volume. One of 0.5.0 keeps that name.
+    let bare = path.with_file_name("1.sock");
+    assert!(!bare.exists());
+    cluster.stop_node(0).unwrap();
+    std::fs::rename(&path, &bare).unwrap();
+    cluster.restart(0).unwrap();
+    cluster.wait_healthy(xsan_tests::cluster::SETTLE_DEADLINE).unwrap();
+    assert_eq!(socket(&cluster, "vm"), path);
+    assert!(Guest::connect(&bare, 1).unwrap().read(0, 4096).unwrap() == [0; 4096]);
     let mut guest = Guest::connect(&path, 1).unwrap();
     let close = || cluster.cli(&["vm", "socket", "vm", "--close"]).unwrap();
     close().refused_with(&[Code::VhostSocketInUse], &["vm"]).unwrap();
     assert_eq!(guest.stop(0).unwrap(), 0);
     drop(guest);
     close().succeeded().unwrap();
-    assert!(!path.exists());
+    assert!(!path.exists() && !bare.exists());
     close().succeeded().unwrap();
     cluster.cli(&["vm", "socket", "none"]).unwrap().refused_with(&[Code::VolumeNotFound], &["none"]).unwrap();
 

@@ -135,8 +135,9 @@ pub enum MirrorCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Print the definition of a guest for libvirt
-    #[command(after_help = "Example:\n  xsan-cli mirror guest web web-1 > web-1.xml")]
+    /// Print the definition of a guest for libvirt on this host, with the volumes and sockets of this site
+    #[command(after_help = "Example:\n  xsan-cli mirror guest web web-1 > web-1.xml\n\n\
+        It opens the guest's vhost-user sockets on this host. It refuses a disk that is no member of the mirror.")]
     Guest {
         /// Name of the mirror
         name: String,
@@ -145,6 +146,9 @@ pub enum MirrorCommand {
         /// The point whose definition is meant [default: the newest definition]
         #[arg(long)]
         point: Option<String>,
+        /// Leave out these disks, for example vdb
+        #[arg(long, value_name = "DISK", value_delimiter = ',')]
+        without: Vec<String>,
     },
     /// Delete one point of this site: for example that of a rejoin, or at the primary one that cannot be read
     #[command(after_help = "Example:\n  xsan-cli mirror forget db diverged-20261121-043000-7c1e")]
@@ -449,10 +453,10 @@ pub async fn run(client: &ControlClient, command: MirrorCommand, as_json: bool) 
         MirrorCommand::Rejoin { name, dry_run } => {
             return failover::rejoin(client, &name, dry_run, as_json).await.map(Shown::from);
         }
-        MirrorCommand::Guest { name, guest, point } => {
+        MirrorCommand::Guest { name, guest, point, without } => {
             let request =
-                GetMirrorGuestRequest { name: name.clone(), guest, point: point.unwrap_or_default() };
-            let xml = client.get_mirror_guest(request).await.about("mirror", &name)?;
+                GetMirrorGuestRequest { name, guest, point: point.unwrap_or_default(), translates: true };
+            let xml = xsan_transfer::backup::mirrored_definition(client, request, &without).await?;
             return Ok(if as_json {
                 json(serde_json::json!({ "xml": xml }))
             } else {

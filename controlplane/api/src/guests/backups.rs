@@ -32,6 +32,7 @@ fn describe_host(context: &Context) -> proto::DescribeHostReply {
         node: context.handle.state().node_name(context.handle.node()),
         host_name: host_name.trim().to_owned(),
         nbd_socket: context.directories.data().join("nbd.sock").to_string_lossy().into_owned(),
+        pool_directory: context.guests.pool_root().unwrap_or_default().to_string_lossy().into_owned(),
     }
 }
 

@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
+use xsan_control_guests::disks::Use;
 use xsan_control_guests::libvirt;
 use xsan_protocol::checksum::crc64;
+use xsan_protocol::error::Code;
 use xsan_protocol::health::Check;
 use xsan_protocol::ids::VolumeId;
+use xsan_protocol::proto::get_mirror_guest_reply::Image;
 use xsan_protocol::proto::mirror_command::{Add, Step};
 use xsan_protocol::proto::{
-    GetMirrorGuestRequest, GuestDefinition, Mirror, MirrorGuest, MirrorRole, MirrorSelection,
+    GetMirrorGuestReply, GetMirrorGuestRequest, GuestDefinition, Mirror, MirrorGuest, MirrorImage,
+    MirrorRole, MirrorSelection,
 };
 
 use super::{commit, find_point, try_step};
@@ -59,11 +63,14 @@ pub async fn expand(
             return Err(ApiError::Libvirt { object: format!("guest {name}"), message });
         }
         selection.volumes.extend(uses.iter().map(|one| one.volume.name.clone()));
+        let image =
+            |one: &Use<'_>| MirrorImage { volume: one.volume.id.0, name: one.volume.name.clone(), member: 0 };
         let digest = crc64(xml.as_bytes());
         add.guests.push(MirrorGuest {
             name: guest.name.clone(),
             definition: digest,
             node: context.handle.node().0,
+            images: uses.iter().map(image).collect(),
         });
         add.definitions.push(GuestDefinition { digest, xml });
     }
@@ -124,10 +131,11 @@ async fn refresh_one(
     Ok(left_out)
 }
 
+/// Returns a definition as it was saved, with the volumes by which the caller translates it.
 pub async fn definition(
     context: &Context,
     request: GetMirrorGuestRequest,
-) -> Result<GuestDefinition, ApiError> {
+) -> Result<GetMirrorGuestReply, ApiError> {
     let state = newest(context).await;
     let mirror = state.mirrors().named(&request.name)?;
     let guests = match request.point.as_str() {
@@ -137,5 +145,16 @@ pub async fn definition(
     let guest = guests.iter().find(|guest| guest.name == request.guest);
     let found = guest.and_then(|guest| mirror.definitions.iter().find(|one| one.digest == guest.definition));
     let problem = format!("it has no guest {}", request.guest);
-    Ok(found.ok_or(StateError::MirrorRefused { name: request.name.clone(), problem })?.clone())
+    let (guest, found) =
+        guest.zip(found).ok_or(StateError::MirrorRefused { name: request.name.clone(), problem })?;
+    if !request.translates && found.xml.contains("vhostuser") {
+        let object = format!("guest {}", guest.name);
+        let message = format!(
+            "{object} has sockets that may lead to other volumes here; get it with xsan-cli mirror guest"
+        );
+        return Err(ApiError::Refused(Refusal { code: Code::DiskUntranslated, object, message }));
+    }
+    let images = state.images_of(mirror, guest).into_iter();
+    let images = images.map(|(image, volume)| Image { name: image.name, id: image.volume, volume }).collect();
+    Ok(GetMirrorGuestReply { digest: found.digest, xml: found.xml.clone(), images })
 }

@@ -1,6 +1,6 @@
 //! The vhost-user-blk gateway: serves volumes to QEMU through shared memory, one [`Gateway`] per shard.
 //!
-//! Each volume has a Unix socket of its own, `DATA_DIR/vhost/VOLUME_ID.sock`. These files are the only state:
+//! Each volume has a Unix socket of its own in `DATA_DIR/vhost/` (see `SocketName`). These files are the only state:
 //! a restarted process serves all sockets that it finds, and QEMU connects again.
 //! A socket belongs to one shard, and volumes take turns by their ids. `places` chooses the shards of its queues.
 //!
@@ -53,6 +53,7 @@ use std::time::{Duration, Instant};
 
 use monoio::net::UnixListener;
 use xsan_formats::error::Code;
+use xsan_formats::guests::{ClusterTag, SocketName};
 use xsan_formats::ids::VolumeId;
 
 use crate::disk::driver::for_runtime;
@@ -79,6 +80,7 @@ const REFUSAL_REMEMBERED: Duration = Duration::from_secs(60);
 pub struct Options {
     /// The directory of the sockets.
     pub directory: PathBuf,
+    pub cluster: ClusterTag,
     pub connections_max: usize,
     pub bytes_in_flight_max: usize,
     pub operations_in_flight_max: usize,
@@ -94,10 +96,10 @@ struct Inner<V: Volumes> {
     share: Rc<Share>,
     shards: Shards<V>,
     shard: usize,
-    /// Sockets that are served. Setting the flag closes one.
-    sockets: RefCell<BTreeMap<VolumeId, Rc<Stop>>>,
+    /// Sockets that are served, with their paths. Setting the flag closes one.
+    sockets: RefCell<BTreeMap<VolumeId, (Rc<Stop>, Vec<PathBuf>)>>,
     /// Sockets of an earlier process whose volumes are not in a map yet.
-    found: RefCell<Vec<VolumeId>>,
+    found: RefCell<Vec<SocketName>>,
     devices: RefCell<Vec<Rc<Device<V>>>>,
     /// The last refusal of each process at each socket.
     refused: RefCell<BTreeMap<(VolumeId, u32), Instant>>,
@@ -120,7 +122,10 @@ impl<V: Volumes> Gateway<V> {
         (shards, shard): (Shards<V>, usize),
     ) -> Self {
         let mut found = socket::find(&options.directory);
-        found.retain(|volume| shards.places.of_socket(*volume) == shard);
+        found.retain(|name| {
+            name.cluster.is_none_or(|tag| tag == options.cluster)
+                && shards.places.of_socket(name.volume) == shard
+        });
         let gateway = Self(Rc::new(Inner {
             volumes,
             options,
@@ -142,47 +147,59 @@ impl<V: Volumes> Gateway<V> {
         self.0.shards.places.of_socket(volume) == self.0.shard
     }
 
-    fn path(&self, volume: VolumeId) -> PathBuf {
-        socket::path(&self.0.options.directory, volume)
+    fn path(&self, volume: VolumeId, names_cluster: bool) -> PathBuf {
+        let Options { directory, cluster, .. } = &self.0.options;
+        directory.join(SocketName { volume, cluster: names_cluster.then_some(*cluster) }.to_string())
     }
 
-    /// Serves the volume's socket, and returns its path.
+    /// Serves the volume's socket under one of its two names, and returns that path.
     ///
     /// # Errors
     /// 304 `VolumeNotFound`, 330 `VhostSocketFailed`.
-    pub fn open(&self, volume: VolumeId) -> Result<String, Code> {
-        let path = self.path(volume);
-        if !self.0.sockets.borrow().contains_key(&volume) {
-            self.0.volumes.present(volume).ok_or(Code::VolumeNotFound)?;
-            let listener = socket::bind(&path).and_then(for_runtime).and_then(UnixListener::from_std).map_err(|error| {
-                tracing::warn!(path = %path.display(), %error, "a socket for virtual machines cannot be opened");
-                Code::VhostSocketFailed
-            })?;
-            let closed = Rc::new(Stop::default());
-            self.0.sockets.borrow_mut().insert(volume, Rc::clone(&closed));
-            spawn(self.clone().accept(volume, listener, closed));
+    pub fn open(&self, volume: VolumeId, names_cluster: bool) -> Result<String, Code> {
+        let path = self.path(volume, names_cluster);
+        let failed = |error: io::Error| {
+            tracing::warn!(path = %path.display(), %error, "a socket for virtual machines cannot be opened");
+            Code::VhostSocketFailed
+        };
+        let mut sockets = self.0.sockets.borrow_mut();
+        match sockets.get_mut(&volume) {
+            Some((_, paths)) if paths.contains(&path) => {}
+            Some((_, paths)) => {
+                socket::link(&paths[0], &path).map_err(failed)?;
+                paths.push(path.clone());
+            }
+            None => {
+                self.0.volumes.present(volume).ok_or(Code::VolumeNotFound)?;
+                let bound = socket::bind(&path).and_then(for_runtime).and_then(UnixListener::from_std);
+                let (listener, closed) = (bound.map_err(failed)?, Rc::new(Stop::default()));
+                sockets.insert(volume, (Rc::clone(&closed), vec![path.clone()]));
+                spawn(self.clone().accept(volume, listener, closed));
+            }
         }
         Ok(path.display().to_string())
     }
 
-    /// Removes the volume's socket.
+    /// Removes the volume's socket under both names, and returns one of its paths.
     ///
     /// # Errors
     /// 331 `VhostSocketInUse`: a virtual machine is connected.
-    pub fn close(&self, volume: VolumeId) -> Result<String, Code> {
+    pub fn close(&self, volume: VolumeId, names_cluster: bool) -> Result<String, Code> {
         if self.devices().any(|device| device.volume == volume && !device.end_if_closed()) {
             return Err(Code::VhostSocketInUse);
         }
         self.remove(volume);
-        Ok(self.path(volume).display().to_string())
+        Ok(self.path(volume, names_cluster).display().to_string())
     }
 
     fn remove(&self, volume: VolumeId) {
-        if let Some(closed) = self.0.sockets.borrow_mut().remove(&volume) {
+        if let Some((closed, _)) = self.0.sockets.borrow_mut().remove(&volume) {
             closed.set();
         }
-        self.0.found.borrow_mut().retain(|found| *found != volume);
-        socket::remove(&self.path(volume));
+        self.0.found.borrow_mut().retain(|found| found.volume != volume);
+        for names_cluster in [false, true] {
+            socket::remove(&self.path(volume, names_cluster));
+        }
     }
 
     /// Opens sockets of an earlier process, and reacts to volumes that were resized, deleted or taken over.
@@ -190,11 +207,11 @@ impl<V: Volumes> Gateway<V> {
     /// - `has_lease`: the map has every volume that existed when this process started.
     pub fn on_map(&self, has_lease: bool) {
         let exists = |volume: &VolumeId| self.0.volumes.present(*volume).is_some();
-        let (known, unknown) = self.0.found.take().into_iter().partition(exists);
-        let known: Vec<VolumeId> = known;
-        for volume in known {
+        let (known, unknown) = self.0.found.take().into_iter().partition(|name| exists(&name.volume));
+        let known: Vec<SocketName> = known;
+        for name in known {
             // The error is logged. The socket can be opened again by a command.
-            let _ = self.open(volume);
+            let _ = self.open(name.volume, name.cluster.is_some());
         }
         self.0.found.replace(unknown);
         let served: Vec<VolumeId> = self.0.sockets.borrow().keys().copied().collect();
@@ -202,7 +219,7 @@ impl<V: Volumes> Gateway<V> {
         served
             .into_iter()
             .filter(|volume| !exists(volume))
-            .chain(found)
+            .chain(found.iter().map(|name| name.volume))
             .for_each(|volume| self.remove(volume));
         self.devices().for_each(|device| device.on_map());
         self.devices()

@@ -3,20 +3,13 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use xsan_common::net::sockets::listen_for_guests;
-use xsan_formats::ids::VolumeId;
+use xsan_formats::guests::SocketName;
 
-const SUFFIX: &str = ".sock";
-
-/// The path does not depend on the volume's name, which may change and contain `/`.
-pub fn path(directory: &Path, volume: VolumeId) -> PathBuf {
-    directory.join(format!("{}{SUFFIX}", volume.0))
-}
-
-/// Returns the volumes whose sockets an earlier process has left.
-pub fn find(directory: &Path) -> Vec<VolumeId> {
+/// Returns the names that an earlier process has left.
+pub fn find(directory: &Path) -> Vec<SocketName> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
@@ -25,14 +18,19 @@ pub fn find(directory: &Path) -> Vec<VolumeId> {
             return Vec::new();
         }
     };
-    let names = entries.flatten().map(|entry| entry.file_name());
-    names.filter_map(|name| name.to_str()?.strip_suffix(SUFFIX)?.parse().ok().map(VolumeId)).collect()
+    entries.flatten().filter_map(|entry| SocketName::of(&entry.path())).collect()
 }
 
 /// Binds the socket. Replaces the file of an earlier process, which the device locks keep from running.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     fs::create_dir_all(path.parent().expect("the path has a directory"))?;
     listen_for_guests(path)
+}
+
+/// Gives a bound socket a second name. One listener then counts and admits the clients of both.
+pub fn link(bound: &Path, path: &Path) -> io::Result<()> {
+    remove(path);
+    fs::hard_link(bound, path)
 }
 
 pub fn remove(path: &Path) {

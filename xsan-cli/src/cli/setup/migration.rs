@@ -52,9 +52,8 @@ async fn examine(config: &NodeConfig) -> Result<Vec<Finding>, Failure> {
     for node in status.nodes.iter().flat_map(|one| &one.node).filter(|node| targets.contains(&node.name)) {
         let uri = GuestTransport::from(chosen.unwrap_or(Transport::Ssh)).uri(&node.address);
         if let Err(reason) = connect(&uri).await {
-            let remedy = format!(
-                "let root connect there without a password, or set {TRANSPORT_VARIABLE} to tls or tcp"
-            );
+            let remedy =
+                format!("let root connect there without a password, or set {TRANSPORT_VARIABLE} to tls");
             findings.push(Finding::warning(SUBJECT, format!("{} at {uri}: {reason}", node.name), remedy));
         }
     }

@@ -26,11 +26,11 @@ pub const TRANSPORT_VARIABLE: &str = "XSAN_TRANSPORT";
 /// How the libvirtd of one host reaches that of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Transport {
-    /// root must log in to the other node's address without a password
+    /// Encrypted. root must log in to the other node's address without a password
     Ssh,
-    /// libvirtd must listen for TLS, with a certificate for the node's address
+    /// Encrypted. libvirtd must listen for TLS, with a certificate for the node's address
     Tls,
-    /// libvirtd must listen for TCP
+    /// NOT encrypted: the network sees the guest's memory. libvirtd must listen for TCP
     Tcp,
 }
 
@@ -46,7 +46,7 @@ impl From<Transport> for GuestTransport {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct MoveOptions {
-    /// How libvirtd reaches the other host
+    /// How libvirtd and the guest's memory reach the other host
     #[arg(long, value_enum, ignore_case = true, default_value = "ssh", env = TRANSPORT_VARIABLE)]
     transport: Transport,
     /// Change nothing. Only show where each virtual machine would go

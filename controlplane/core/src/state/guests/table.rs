@@ -70,6 +70,12 @@ impl Guests {
         self.by_volume.range((volume, 0)..=(volume, GuestId::MAX)).map(|(_, id)| &*self.records[id])
     }
 
+    /// Whether a guest reaches a volume by the socket whose name lacks the cluster.
+    pub fn has_bare_socket(&self, volume: VolumeId) -> bool {
+        let mut images = self.of(volume).flat_map(|guest| &guest.seen().images);
+        images.any(|image| image.volume == volume.0 && image.bus == "vhost-user" && !image.has_cluster_socket)
+    }
+
     pub fn host(&self, node: NodeId) -> Option<&GuestHost> {
         self.hosts.get(&node).map(|host| &**host)
     }

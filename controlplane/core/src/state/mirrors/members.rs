@@ -4,6 +4,7 @@
 //! stays until an operator there takes it out.
 
 use xsan_formats::checksum::crc64;
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::{
     GUEST_DEFINITION_BYTES_MAX, MIRROR_GUESTS_MAX, MIRROR_MEMBERS_MAX, NAME_BYTES_MAX,
@@ -11,7 +12,8 @@ use xsan_formats::limits::{
 use xsan_formats::objects::is_internal;
 use xsan_formats::proto::mirror_command::Add;
 use xsan_formats::proto::{
-    MemberKind, Mirror, MirrorMember, MirrorPoint, MirrorRole, MirrorSelection, ObjectStore, StoreKind,
+    MemberKind, Mirror, MirrorGuest, MirrorImage, MirrorMember, MirrorPoint, MirrorRole, MirrorSelection,
+    ObjectStore, StoreKind,
 };
 
 use super::{Edit, Result, check_idle, check_role, refused};
@@ -38,6 +40,24 @@ impl ClusterState {
     pub fn member_name(&self, member: &MirrorMember) -> &str {
         let of_volume = || self.map.volumes[&VolumeId(member.volumes[0])].name.as_str();
         self.store_of_member(member).map_or_else(of_volume, |store| &store.name)
+    }
+
+    /// The volumes that the definition of a guest may name, each with its name at this site.
+    ///
+    /// Below feature level 8, a guest has no list of them. Its names are then those of the members, and its ids unknown.
+    pub fn images_of(&self, mirror: &Mirror, guest: &MirrorGuest) -> Vec<(MirrorImage, String)> {
+        let volumes = mirror.members.iter().filter(|one| one.kind() == MemberKind::Volume && !one.is_deleted);
+        let of_member = |member: &MirrorMember| {
+            let name = self.member_name(member).to_owned();
+            let image = if guest.images.is_empty() {
+                let volume = if guest.node == 0 { 0 } else { member.volumes[0] };
+                MirrorImage { volume, name: name.clone(), member: member.id }
+            } else {
+                guest.images.iter().find(|image| image.member == member.id)?.clone()
+            };
+            Some((image, name))
+        };
+        volumes.filter_map(of_member).collect()
     }
 
     pub(super) fn describe_member(&self, member: &MirrorMember) -> String {
@@ -106,10 +126,15 @@ impl ClusterState {
         }
         self.add_covered(edit)?;
         let mirror = &mut edit.mirror;
-        for guest in &add.guests {
+        for mut guest in add.guests.iter().cloned() {
+            guest.images.retain_mut(|image| {
+                let member = mirror.members.iter().find(|member| member.volumes == [image.volume]);
+                image.member = member.map_or(0, |member| member.id);
+                member.is_some() && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+            });
             match mirror.guests.iter_mut().find(|old| old.name == guest.name) {
-                Some(old) => *old = guest.clone(),
-                None => mirror.guests.push(guest.clone()),
+                Some(old) => *old = guest,
+                None => mirror.guests.push(guest),
             }
         }
         if mirror.guests.len() > MIRROR_GUESTS_MAX {
@@ -235,7 +260,7 @@ impl ClusterState {
     }
 
     /// `start`, or a name like it that no volume has.
-    pub(super) fn free_name(&self, start: &str) -> String {
+    pub(in crate::state) fn free_name(&self, start: &str) -> String {
         let mut names =
             std::iter::once(start.to_owned()).chain((2..).map(|number| format!("{start}-{number}")));
         names.find(|name| self.map.volume_named(name).is_none()).expect("there are more names than volumes")

@@ -171,6 +171,7 @@ impl ClusterState {
         if self.feature_level() < FeatureLevel::SAFE_DEFAULTS {
             let items = known.offer.iter_mut().flat_map(|offer| &mut offer.items);
             items.flat_map(|item| &mut item.buckets).for_each(|bucket| bucket.begins_blocked = false);
+            known.offer.iter_mut().flat_map(|offer| &mut offer.guests).for_each(|guest| guest.images.clear());
         }
         (edit.mirror.seen, edit.mirror.link_problem) = (Some(known), String::new());
         let mirror = &mut edit.mirror;

@@ -104,7 +104,7 @@ function move(guest, hosts) {
   const others = hosts.filter(({ name }) => name !== guest.node);
   return button('move_guest', ['Move', guest.vm], () => ({
     title: `Move ${guest.vm}`,
-    text: 'This is a live migration. Its memory travels unencrypted.',
+    text: 'This is a live migration. With tcp, its memory travels unencrypted.',
     fields: [hostChoice('to', 'the best one', others), TRANSPORT],
     given: identify(guest),
     command: () => ['vm', 'move', guest.vm],
@@ -171,7 +171,7 @@ export const rollBack = (guest, { name, parts, created_unix_ms }) =>
 const evacuate = (node, back) =>
   button('evacuate_node', [back ? 'Bring back' : 'Evacuate', node], () => ({
     title: back ? `Bring the guests of ${node} back?` : `Evacuate ${node}?`,
-    text: 'These are live migrations. The memory of the guests travels unencrypted.',
+    text: 'These are live migrations. With tcp, the memory of the guests travels unencrypted.',
     fields: [TRANSPORT, checkbox('force', 'Move the others if some cannot move', '--force')],
     given: { node, back },
     command: () => ['node', 'evacuate', node, ...(back ? ['--back'] : [])],
