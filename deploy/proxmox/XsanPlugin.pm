@@ -294,7 +294,7 @@ sub on_add_hook {
         cli('volume', 'create', $pool, '--size', '1MiB', '--policy', $policy);
         if (!eval { call_node('ServePool', $pool, $pool); 1 }) {
             my $error = $@;
-            eval { cli('volume', 'delete', $pool, '--yes') } or warn $@;
+            eval { cli('volume', 'delete', $pool, '--yes', '--now') } or warn $@;
             die $error;
         }
     }
@@ -319,7 +319,7 @@ sub on_update_hook {
 sub on_delete_hook {
     my ($class, $storeid, $scfg) = @_;
     my $pool = pool_of($storeid, $scfg);
-    return undef if eval { !has_pool($pool) || cli_unless(POOL_IN_USE, 'volume', 'delete', $pool, '--yes') };
+    return undef if eval { !has_pool($pool) || cli_unless(POOL_IN_USE, 'volume', 'delete', $pool, '--yes', '--now') };
     warn $@ ? "XSAN: pool $pool was not deleted: $@" : "XSAN: pool $pool stays, because it has disks\n";
     return undef;
 }
@@ -421,7 +421,7 @@ sub free_image {
         die "XSAN: snapshot $snapshot->{name} is in use by " . join(', ', @users) . "\n" if @users;
     }
     cli('snapshot', 'delete', checked('snapshot', $_->{name}, qr/\Q$volume\E\@$NAME/), '--yes') for @snapshots;
-    cli('volume', 'delete', $volume, '--yes');
+    cli('volume', 'delete', $volume, '--yes', '--now');
     return undef;
 }
 

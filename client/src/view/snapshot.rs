@@ -21,6 +21,10 @@ pub struct SnapshotView<'a> {
     pub freed_bytes: Option<u64>,
     /// The schedule of its volume deletes it.
     pub is_scheduled: bool,
+    /// The same for the snapshots that were taken at one point in time.
+    pub point_id: String,
+    /// Only the scheduled snapshots of a deleted volume have it.
+    pub kept_until_unix_ms: Option<u64>,
 }
 
 impl<'a> SnapshotView<'a> {
@@ -39,6 +43,8 @@ impl<'a> SnapshotView<'a> {
             used_bytes: status.used_bytes,
             freed_bytes: status.freed_bytes,
             is_scheduled: status.is_scheduled,
+            point_id: id(status.point_id),
+            kept_until_unix_ms: status.kept_until_unix_ms,
         }
     }
 }

@@ -173,7 +173,7 @@ impl<'a> Job<'a> {
         }
         let begin = Instant::now();
         loop {
-            match self.client.delete_volume(&self.volume).await {
+            match self.client.delete_volume_now(&self.volume).await {
                 Ok(()) => return Left::Deleted,
                 Err(error) if error.code() == Code::VolumeAttached && begin.elapsed() < DELETE_WAIT => {
                     sleep(DELETE_WAIT / 60).await;

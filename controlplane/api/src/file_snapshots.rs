@@ -73,7 +73,7 @@ pub async fn create(
     if is_scheduled_name(&name) && data.is_ok_and(|data| !state.schedule_of(data).is_empty()) {
         return Err(refused(StateError::SnapshotNameReserved { name }));
     }
-    let state = take(context, name.clone(), false, taker).await?;
+    let state = take(context, name.clone(), None, taker).await?;
     flush(context, &state, &name).await?;
     Ok(status(&state, state.file_snapshot(&name).map_err(refused)?, &Usage::default()))
 }
@@ -88,14 +88,18 @@ pub async fn flush(context: &Context, state: &ClusterState, name: &str) -> Resul
     Ok(())
 }
 
-/// Takes a snapshot, and returns a state that has it.
+/// Takes a snapshot, and returns a state that has it. A schedule gives its own time.
 pub async fn take(
     context: &Context,
     name: String,
-    is_scheduled: bool,
+    scheduled_unix_ms: Option<u64>,
     taker: Taker,
 ) -> Result<Arc<ClusterState>, ApiError> {
-    let new = NewFileSnapshot { is_scheduled, ..new(&name) };
+    let new = NewFileSnapshot {
+        is_scheduled: scheduled_unix_ms.is_some(),
+        created_unix_ms: scheduled_unix_ms.unwrap_or_else(unix_ms),
+        ..new(&name)
+    };
     let request = new.request;
     let state = context.handle.state();
     if let Ok(store) = state.file_system_for(&name) {

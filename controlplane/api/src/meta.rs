@@ -55,6 +55,17 @@ pub(crate) fn agreed(mut times: Vec<u64>, voter_count: usize) -> Option<proto::C
 }
 
 impl Context {
+    /// Asks the voters for their times.
+    pub(crate) async fn clocks(&self) -> Result<proto::Clocks, ApiError> {
+        let state = self.handle.state();
+        let voters = Vec::from_iter(state.map().nodes.values().filter(|node| node.voter));
+        let answers = join_all(voters.iter().map(|node| fan_out::status(self, node))).await;
+        // Older releases send no time.
+        let times =
+            answers.into_iter().flatten().map(|status| status.unix_ms).filter(|unix_ms| *unix_ms != 0);
+        agreed(times.collect(), voters.len()).ok_or(ApiError::Raft(ProposeError::NoQuorum))
+    }
+
     fn newer_than(&self, state: &ClusterState, known: u64) -> Response<WatchCatalogReply> {
         let encrypted = state.catalog().stores.iter().filter(|store| state.is_encrypted(store));
         let has_lease =
@@ -108,15 +119,7 @@ impl MetaLink for Context {
     }
 
     async fn read_clocks(&self, _: Request<proto::ReadClocksRequest>) -> Answer<proto::Clocks> {
-        let state = self.handle.state();
-        let voters = Vec::from_iter(state.map().nodes.values().filter(|node| node.voter));
-        let answers = join_all(voters.iter().map(|node| fan_out::status(self, node))).await;
-        // Older releases send no time.
-        let times =
-            answers.into_iter().flatten().map(|status| status.unix_ms).filter(|unix_ms| *unix_ms != 0);
-        Ok(Response::new(
-            agreed(times.collect(), voters.len()).ok_or(ApiError::Raft(ProposeError::NoQuorum))?,
-        ))
+        Ok(Response::new(self.clocks().await?))
     }
 
     async fn resign(&self, request: Request<proto::ResignRequest>) -> Answer<MetaLinkReply> {

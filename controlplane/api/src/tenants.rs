@@ -225,7 +225,7 @@ replies! {
     ClusterStatusReply => |r, tenant| {
         r.findings.retain_mut(|finding| tenant.sees_finding(finding));
         r.findings.dedup();
-        r.volume_count = tenant.state.map().volumes.values().filter(|one| tenant.owns(&one.name) && !one.name.contains('@')).count() as u32;
+        r.volume_count = tenant.state.map().volumes.values().filter(|one| tenant.owns(&one.name) && !one.name.contains('@') && !tenant.state.properties().is_retired(one.id)).count() as u32;
         r.object_stores.retain_mut(|store| tenant.sees_store(store));
         r.file_systems.retain_mut(|store| tenant.sees_store(store));
         r.security.iter_mut().for_each(|security| security.networks.clear());

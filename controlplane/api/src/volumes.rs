@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use xsan_control_core::state::command::{
-    Command, DeleteVolume, LimitVolume, NewVolume, RenameVolume, ResizeVolume,
+    Command, DeleteVolume, LimitVolume, NewVolume, RenameVolume, ResizeVolume, RetireVolume,
 };
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::state::uses::{Intent, Use};
@@ -32,7 +32,7 @@ handlers! {
     ListVolumes => |node, r| list(node, &r.prefix).await;
     GetVolume => |node, r| get(node, r.name).await;
     ResizeVolume => |node, r| resize(node, r, None).await;
-    DeleteVolume => |node, r| delete(node, r.name).await;
+    DeleteVolume => |node, r| delete(node, r).await;
     RenameVolume => |node, r| {
         let volume = node.volume_id(&r.name).await?;
         admit_on_hosts(node, volume, Intent::Rename, true).await?;
@@ -207,8 +207,14 @@ async fn check_no_saved_guest(context: &Context, volume: VolumeId) -> Result<(),
     Err(ApiError::Refused(Refusal { code: Code::VolumeAttached, object: format!("volume {name}"), message }))
 }
 
-pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolumeReply, ApiError> {
+pub async fn delete(
+    context: &Context,
+    proto::DeleteVolumeRequest { name, now }: proto::DeleteVolumeRequest,
+) -> Result<proto::DeleteVolumeReply, ApiError> {
     let volume = context.volume_id(&name).await?;
+    if !now && context.handle.state().properties().is_retired(volume) {
+        return Err(StateError::VolumeDeleted { name }.into());
+    }
     admit_on_hosts(context, volume, Intent::Delete, true).await?;
     // `virsh undefine --remove-all-storage` has just ended the guest.
     if context.handle.state().guests().of(volume).next().is_some() {
@@ -216,14 +222,29 @@ pub async fn delete(context: &Context, name: String) -> Result<proto::DeleteVolu
     }
     let state = context.handle.state();
     let guests = state.guests().of(volume).map(|guest| state.describe_guest(guest)).collect();
-    let scheduled = state.map().volumes.get(&volume).into_iter().flat_map(|known| state.deleted_with(known));
-    let snapshots = scheduled.map(|snapshot| snapshot.name.clone()).collect();
-    match context.propose(Command::DeleteVolume(DeleteVolume { volume: volume.0 })).await {
+    let known = state.map().volumes.get(&volume);
+    let has_schedule = known.is_some_and(|known| !state.schedule_of(known).is_empty());
+    let command = if has_schedule && !now && state.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+        // A time that is too late only keeps the snapshots longer.
+        let unix_ms = context.clocks().await?.unpassed_unix_ms;
+        Command::RetireVolume(RetireVolume { volume: volume.0, unix_ms })
+    } else {
+        Command::DeleteVolume(DeleteVolume { volume: volume.0 })
+    };
+    let after = state.tried(&command).map(|(after, _)| after.map().volumes.clone()).unwrap_or_default();
+    let (mut snapshots, mut kept_snapshots) = (Vec::new(), Vec::new());
+    for snapshot in known.into_iter().flat_map(|known| state.deleted_with(known)) {
+        match after.get(&snapshot.id) {
+            Some(kept) => kept_snapshots.push(kept.name.clone()),
+            None => snapshots.push(snapshot.name.clone()),
+        }
+    }
+    match context.propose(command).await {
         // Another client has deleted it meanwhile. The refusal has only its id.
         Err(ApiError::Refused(refusal)) if refusal.code == Code::VolumeNotFound => {
             Err(ApiError::VolumeNotFound { name })
         }
-        result => result.map(|_| proto::DeleteVolumeReply { snapshots, guests }),
+        result => result.map(|_| proto::DeleteVolumeReply { snapshots, guests, kept_snapshots }),
     }
 }
 

@@ -536,7 +536,8 @@ fn unless_refused(reply: Reply) -> Result<Reply, ProposeError> {
 /// Whether an earlier attempt with an unknown outcome may have done the work already.
 /// A volume that is not found now may have been deleted by that attempt.
 fn already_done(command: &Command, refusal: &Refusal) -> bool {
-    matches!(command, Command::DeleteVolume(_)) && refusal.code == Code::VolumeNotFound
+    matches!(command, Command::DeleteVolume(_) | Command::RetireVolume(_))
+        && refusal.code == Code::VolumeNotFound
 }
 
 /// Refuses a command that does not fit into a message between nodes.

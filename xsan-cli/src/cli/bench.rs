@@ -149,7 +149,7 @@ pub async fn run(client: &ControlClient, options: BenchOptions, as_json: bool) -
     };
     let delete = async {
         load.close().await;
-        let delete = || once_closed(|| client.delete_volume(&name));
+        let delete = || once_closed(|| client.delete_volume_now(&name));
         match delete().await {
             // A gateway that has restarted counts this process as an absent client.
             Err(error) if error.code() == Code::VolumeAttached => {
@@ -165,7 +165,7 @@ pub async fn run(client: &ControlClient, options: BenchOptions, as_json: bool) -
     if let Some(code) = left {
         let number = code.number();
         note(format_args!(
-            "volume {name} may be left (error {number}); delete it with: xsan-cli volume delete {name}"
+            "volume {name} may be left (error {number}); delete it with: xsan-cli volume delete {name} --now"
         ));
     }
     let view = measured?;
@@ -190,7 +190,7 @@ async fn check_before(client: &ControlClient, options: &BenchOptions) -> Result<
             attached += 1;
         } else if name.starts_with(PREFIX) {
             note(format_args!(
-                "volume {name} may be left from an earlier run; delete it with: xsan-cli volume delete {name}"
+                "volume {name} may be left from an earlier run; delete it with: xsan-cli volume delete {name} --now"
             ));
         }
     }

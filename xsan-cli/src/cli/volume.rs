@@ -281,11 +281,17 @@ pub enum VolumeCommand {
     /// Flush and remove the block device that volume map has made
     #[command(after_help = "Example:\n  xsan-cli volume unmap vm-1")]
     Unmap(map::UnmapOptions),
-    /// Delete a volume and all its data
-    #[command(after_help = "Example:\n  xsan-cli volume delete vm-1")]
+    /// Delete a volume. Its scheduled snapshots stay for their period
+    #[command(
+        after_help = "Examples:\n  xsan-cli volume delete vm-1\n  xsan-cli volume delete vm-1+deleted-7 --now\n\n\
+        Its name is free at once. xsan-cli snapshot list shows the snapshots that stay, and volume clone restores one."
+    )]
     Delete {
         #[command(flatten)]
         name: VolumeName,
+        /// Also delete its scheduled snapshots, which frees all its space
+        #[arg(long)]
+        now: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
@@ -458,32 +464,40 @@ async fn execute(client: &ControlClient, command: VolumeCommand, as_json: bool) 
         VolumeCommand::Export(options) => image::export(client, options, as_json).await,
         VolumeCommand::Map(options) => map::map(client, options, as_json).await,
         VolumeCommand::Unmap(options) => map::unmap(client, options, as_json).await,
-        VolumeCommand::Delete { name, yes } => {
-            let name = name.get();
-            questions::before_delete(client, name, yes).await?;
-            let deleted = once_closed(|| client.delete_volume_and_report(name)).await;
-            let xsan_protocol::proto::DeleteVolumeReply { snapshots, guests } =
-                deleted.about("volume", name)?;
-            for guest in &guests {
-                let guest = xsan_common::logging::output::escape(guest);
-                note(format_args!(
-                    "note: volume {name} was a disk of guest {guest}, which no longer starts with it"
-                ));
-            }
-            Ok(match (as_json, snapshots.is_empty()) {
-                (true, _) => {
-                    json(serde_json::json!({ "deleted": name, "snapshots": snapshots, "guests": guests }))
-                }
-                (false, true) => format!("volume {name} deleted"),
-                (false, false) => {
-                    format!(
-                        "volume {name} deleted, with the snapshots of its schedules and backups: {}",
-                        join(snapshots)
-                    )
-                }
-            })
-        }
+        VolumeCommand::Delete { name, now, yes } => delete(client, name.get(), (now, yes), as_json).await,
     }
+}
+
+async fn delete(
+    client: &ControlClient,
+    name: &str,
+    (now, yes): (bool, bool),
+    as_json: bool,
+) -> Result<String, Failure> {
+    questions::before_delete(client, name, now, yes).await?;
+    let deleted = once_closed(|| client.delete_volume_with(name, now)).await;
+    let xsan_protocol::proto::DeleteVolumeReply { snapshots, guests, kept_snapshots } =
+        deleted.about("volume", name)?;
+    for guest in &guests {
+        let guest = xsan_common::logging::output::escape(guest);
+        note(format_args!("note: volume {name} was a disk of guest {guest}, which no longer starts with it"));
+    }
+    if as_json {
+        return Ok(json(
+            serde_json::json!({ "deleted": name, "snapshots": snapshots, "kept_snapshots": kept_snapshots, "guests": guests }),
+        ));
+    }
+    let mut text = format!("volume {name} deleted");
+    if !snapshots.is_empty() {
+        text += &format!(", with the snapshots of its schedules and backups: {}", join(snapshots));
+    }
+    if let Some((retired, _)) = kept_snapshots.first().and_then(|first| first.split_once('@')) {
+        text += &format!(
+            "\nIts scheduled snapshots stay for their period: {}\nTo free their space: xsan-cli volume delete {retired} --now",
+            join(&kept_snapshots)
+        );
+    }
+    Ok(text)
 }
 
 /// Describes the current state of a volume. The text has at most `addresses_max` addresses.

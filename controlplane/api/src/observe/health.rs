@@ -447,6 +447,7 @@ fn check_devices(survey: &Survey, found: &mut Findings) {
 fn check_writers(survey: &Survey, found: &mut Findings) {
     let map = survey.state.map();
     let files = map.volumes.writable().filter(|volume| volume.name.contains('/'));
+    let files = files.filter(|file| !survey.state.properties().is_retired(file.id));
     for file in files.filter(|file| file.access == Access::Exclusive && !is_internal(&file.name)) {
         found.add(
             Check::PoolFileExclusive,

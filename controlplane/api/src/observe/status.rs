@@ -166,7 +166,7 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
         Wanted::Prefix("") => known.writable().collect(),
         Wanted::Prefix(prefix) => known.with_prefix(prefix.to_owned()).collect(),
     };
-    volumes.retain(|known| is_listed(known));
+    volumes.retain(|known| is_listed(&survey.state, known));
     volumes.sort_by_key(|known| known.id);
     let full_quotas = Vec::from_iter(survey.state.catalog().quotas.iter().filter(|quota| quota.is_full));
     let state = |known: &Volume| {
@@ -199,8 +199,8 @@ pub fn volumes(survey: &Survey, wanted: Wanted<'_>) -> Vec<proto::VolumeStatus> 
 }
 
 /// Whether `volume list` shows this entry of the map.
-fn is_listed(volume: &Volume) -> bool {
-    volume.snapshot_of.is_none() && !is_internal(&volume.name)
+fn is_listed(state: &ClusterState, volume: &Volume) -> bool {
+    volume.snapshot_of.is_none() && !is_internal(&volume.name) && !state.properties().is_retired(volume.id)
 }
 
 fn full_stores(survey: &Survey) -> BTreeSet<StoreId> {
@@ -288,8 +288,10 @@ pub fn cluster(survey: &Survey) -> proto::ClusterStatusReply {
         leader: survey.leader.0,
         raft_term: survey.term,
         groups: Some(groups),
-        volume_count: u32::try_from(state.map().volumes.writable().filter(|known| is_listed(known)).count())
-            .expect("volume ids are 32 bits"),
+        volume_count: u32::try_from(
+            state.map().volumes.writable().filter(|known| is_listed(state, known)).count(),
+        )
+        .expect("volume ids are 32 bits"),
         capacity_bytes: known().map(|(capacity, _)| capacity).sum(),
         used_bytes: known().map(|(_, used)| used).sum(),
         saved_bytes: statuses.iter().flat_map(|node| &node.stores).map(|store| store.saved_bytes).sum(),

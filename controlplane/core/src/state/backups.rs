@@ -97,7 +97,7 @@ impl ClusterState {
             self.follow_guest(before, &change.uuid, touched);
         }
         // A mirror keeps a deleted file under another name.
-        let deletes = matches!(command, Command::DeleteVolume(_));
+        let deletes = matches!(command, Command::DeleteVolume(_) | Command::RetireVolume(_));
         // An empty name stands for a deletion.
         let renamed = BTreeMap::from_iter(touched.volumes.iter().filter_map(|id| {
             let (old, new) = (before.map.volumes.get(id)?, self.map.volumes.get(id));

@@ -24,7 +24,7 @@ pub struct Count {
 }
 
 const DELETE: &str = "delete those that you no longer need, or plan a second cluster";
-const KEEP_FEWER: &str = "delete volumes or snapshots, or let the schedules keep fewer";
+const KEEP_FEWER: &str = "delete snapshots, or volumes with --now, or let the schedules keep fewer";
 const LET_MERGE: &str = "take snapshots and points of mirrors less often, until the merges have caught up";
 const SLOW_DOWN: &str = "take snapshots and points of mirrors less often, and plan a move to a new cluster; numbers do not return";
 const FEWER_KINDS: &str = "let policies agree in their replicas, devices and codes";

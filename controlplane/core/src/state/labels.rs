@@ -27,6 +27,7 @@ impl ClusterState {
         self.feature_level() >= FeatureLevel::POLICIES
             && volume.snapshot_of.is_none()
             && !volume.policy.is_empty()
+            && !self.volumes.is_retired(volume.id)
             && !self.volumes.get(volume.id).follows_policy
     }
 

@@ -46,7 +46,7 @@ impl ClusterState {
             let replicas = self.map.pools.get(&volume.pool).map_or(1, |pool| pool.replica_count);
             volume.limits.iops_min.saturating_mul(replicas.into())
         };
-        let volumes = self.map.volumes.writable();
+        let volumes = self.map.volumes.writable().filter(|volume| !self.volumes.is_retired(volume.id));
         volumes.map(needed).fold(0, u64::saturating_add)
     }
 

@@ -178,6 +178,7 @@ impl ClusterState {
         let name = command.name.as_str();
         // A refusal below undoes this.
         self.policies.remove(name, touched)?;
+        self.release_retired(name, touched);
         let shown = self.followers(name).filter(|volume| !is_internal(&volume.name));
         let volumes: Vec<String> = shown.map(|volume| volume.name.clone()).collect();
         if !volumes.is_empty() {

@@ -36,7 +36,7 @@ impl ClusterState {
     /// The files of a pool, by name.
     pub fn pool_files(&self, pool: &str) -> impl Iterator<Item = &Volume> {
         let volumes = self.map.volumes.with_prefix(format!("{pool}/"));
-        volumes.filter(|volume| volume.snapshot_of.is_none())
+        volumes.filter(|volume| volume.snapshot_of.is_none() && !self.volumes.is_retired(volume.id))
     }
 
     /// The files that get each new policy of their parent: those that have its present one, and no values of their own.

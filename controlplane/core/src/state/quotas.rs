@@ -93,12 +93,20 @@ impl ClusterState {
         let is_empty = |store: &&ObjectStore| self.catalog.buckets_in(store.id).next().is_none();
         sum.names += self.object_stores_under(prefix).filter(is_empty).count() as u64;
         let names = |volume: &Volume| self.counted_names(volume);
+        let mut retired = 0_u64;
         for volume in self.volumes_under(prefix) {
+            if self.volumes.is_retired(volume.snapshot_of.unwrap_or(volume.id)) {
+                retired += u64::from(volume.snapshot_of.is_none());
+                continue;
+            }
             sum.names += names(volume);
             if volume.snapshot_of.is_none() && volume.libvirt_pool.is_empty() {
                 sum.bytes = sum.bytes.saturating_add(volume.size_bytes);
             }
         }
+        // A tenant at its limit can clone what it has deleted. But it cannot fill the cluster with deleted volumes.
+        let names_max = self.quota(prefix).ok().map(|quota| quota.names_max).filter(|max| *max != 0);
+        sum.names += names_max.map_or(0, |max| retired.saturating_sub(max));
         for store in self.file_systems_under(prefix).filter(|store| !store.is_snapshot()) {
             let id = VolumeId(store.data_volume);
             sum.names += self.snapshots_of(id).chain(self.map.volumes.get(&id)).map(names).sum::<u64>();

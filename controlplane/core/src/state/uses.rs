@@ -33,6 +33,7 @@ fn unless_empty<T>(all: impl Iterator<Item = T>) -> Option<Vec<T>> {
 impl ClusterState {
     /// Refuses an intent with the first use that does not allow it. The volume may be a snapshot.
     pub fn admit(&self, volume: &Volume, intent: Intent) -> Result<(), StateError> {
+        self.admit_if_retired(volume, intent)?;
         let mut refusing =
             Use::ALL.into_iter().filter(|used| intent.answer(*used).refuses(self.feature_level()));
         refusing.find_map(|used| self.refusal(volume, used, intent)).map_or(Ok(()), Err)

@@ -54,8 +54,9 @@ pub(super) async fn set_policy(mut action: Action) -> Outcome {
 
 pub(super) async fn delete(mut action: Action) -> Outcome {
     let name = action.own("name", "volume")?;
-    let reply = change!(action, DeleteVolume, proto::DeleteVolumeRequest { name: name.clone() });
-    Ok(json!({ "deleted": name, "snapshots": reply.snapshots }))
+    let now = action.fields.flag("now")?;
+    let reply = change!(action, DeleteVolume, proto::DeleteVolumeRequest { name: name.clone(), now });
+    Ok(json!({ "deleted": name, "snapshots": reply.snapshots, "kept_snapshots": reply.kept_snapshots }))
 }
 
 pub(super) async fn create_snapshot(mut action: Action) -> Outcome {

@@ -79,7 +79,7 @@ class Volumes:
             if FOR_CLONE in snapshot["name"]:
                 self._delete_own_snapshot(snapshot["name"])
         with ignoring(*MISSING):
-            self._cli.run("volume", "delete", name, "--yes")
+            self._cli.run("volume", "delete", name, "--yes", "--now")
 
     def extend(self, volume_id: str, size_bytes: int) -> None:
         self._grow(self._cli.run("volume", "info", self.name(volume_id)), size_bytes)
@@ -188,7 +188,7 @@ class Volumes:
                 self._cli.run("volume", "flatten", partial)
             else:
                 LOG.info("Copying %s, because a clone of it cannot have policy %s", snapshot, policy)
-                self._cli.run("volume", "delete", partial, "--yes")
+                self._cli.run("volume", "delete", partial, "--yes", "--now")
                 self._create(partial, volume["size_bytes"], policy)
                 self._copy(snapshot, partial)
             self._grow(volume, size_bytes)
@@ -220,7 +220,7 @@ class Volumes:
         for snapshot in self._snapshots(partial):
             self._delete_snapshot(snapshot["name"])
         with ignoring(*MISSING):
-            self._cli.run("volume", "delete", partial, "--yes")
+            self._cli.run("volume", "delete", partial, "--yes", "--now")
 
     def _delete_own_snapshot(self, name: str) -> None:
         """Deletes a snapshot that Cinder does not know, even if the copy of a crashed driver still reads it."""

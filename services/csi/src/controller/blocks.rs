@@ -123,7 +123,7 @@ impl Controller {
         }
         let result = self.complete(&clone, wanted).await;
         if result.as_ref().is_err_and(|error| !error.is_passing()) {
-            self.client.delete_volume(&clone.name).await?;
+            self.client.delete_volume_now(&clone.name).await?;
         }
         result
     }
@@ -173,7 +173,7 @@ impl Controller {
     pub(super) async fn delete_block(&self, name: &str) -> Result<()> {
         if self.release(name).await? {
             let _alone = self.lineages.lock().await;
-            match once_closed(|| self.client.delete_volume(name)).await {
+            match once_closed(|| self.client.delete_volume_now(name)).await {
                 Err(error) if error.code() == Code::HasSnapshots => {
                     for status in if_found(self.client.list_snapshots(Some(name)).await)?.unwrap_or_default()
                     {
@@ -250,7 +250,7 @@ impl Controller {
             }
             let reduced = match newest {
                 Some(snapshot) => self.client.roll_back_file(&snapshot, true).await.map(drop),
-                None => self.client.delete_volume(&deleted).await,
+                None => self.client.delete_volume_now(&deleted).await,
             };
             match reduced {
                 // The other driver has deleted it meanwhile.

@@ -3,13 +3,14 @@
 use xsan_client::ControlClient;
 use xsan_common::config::size::Size;
 use xsan_common::logging::output::notes;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::proto::Access;
 
 use crate::cli::{has_user, require};
 use crate::failure::{About, Failure};
 use crate::text::{count, join};
 
-pub async fn before_delete(client: &ControlClient, name: &str, yes: bool) -> Result<(), Failure> {
+pub async fn before_delete(client: &ControlClient, name: &str, now: bool, yes: bool) -> Result<(), Failure> {
     if yes {
         return Ok(());
     }
@@ -28,6 +29,9 @@ pub async fn before_delete(client: &ControlClient, name: &str, yes: bool) -> Res
         return require(&format!("Delete volume {name} and all its data?"));
     }
     notes(names.join("\n"));
+    if !now && client.require_level(FeatureLevel::SAFE_DEFAULTS, "").await.is_ok() {
+        return require(&format!("Delete volume {name}? These scheduled snapshots stay for their period."));
+    }
     require(&format!(
         "Delete volume {name}, all its data and {}?",
         count(names.len() as u64, "scheduled snapshot")

@@ -92,6 +92,9 @@ fn check_place(state: &ClusterState, volume: &Volume) -> Checked {
     let is_origin = |origin| others().any(|other| other.id == origin && other.snapshot_of.is_some());
     rule("it is a clone only of a snapshot of its lineage", volume.cloned_from.is_none_or(is_origin))?;
     let pool = volume.name.split_once('/').filter(|_| state.store_of(id).is_none()).map(|(pool, _)| pool);
+    if state.volumes.is_retired(id) {
+        return rule("it has no client after its deletion", volume.attached_nodes.is_empty());
+    }
     rule("its libvirt pool has a parent", pool.is_none_or(|pool| state.pool_parent(pool).is_some()))
 }
 

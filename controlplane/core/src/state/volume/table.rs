@@ -56,6 +56,8 @@ pub struct Properties {
     by_request: OrdSet<(u64, VolumeId)>,
     /// The values of moving volumes before their move.
     earlier: OrdMap<VolumeId, EarlierPolicy>,
+    /// The deleted volumes that still carry snapshots.
+    retired: OrdSet<VolumeId>,
 }
 
 impl Properties {
@@ -106,6 +108,26 @@ impl Properties {
     /// The time before which no schedule deletes a snapshot.
     pub fn spared_until_unix_ms(&self, snapshot: VolumeId) -> u64 {
         self.get(snapshot).spared_until_unix_ms
+    }
+
+    /// Whether a volume is deleted, and only carries its snapshots.
+    pub fn is_retired(&self, id: VolumeId) -> bool {
+        self.retired.contains(&id)
+    }
+
+    pub fn retired(&self) -> impl Iterator<Item = VolumeId> {
+        self.retired.iter().copied()
+    }
+
+    pub(in crate::state) fn set_retired(&mut self, id: VolumeId, is_retired: bool, touched: &mut Touched) {
+        let was_retired =
+            if is_retired { self.retired.insert(id) } else { self.retired.remove(&id) }.is_some();
+        touched.volumes.extend((was_retired != is_retired).then_some(id));
+    }
+
+    /// A random number that exactly the snapshots of one point in time share. Every release has recorded it.
+    pub fn point_id(&self, snapshot: VolumeId) -> u64 {
+        self.get(snapshot).request
     }
 
     pub(in crate::state) fn ends_clean(&self, id: VolumeId) -> bool {
@@ -166,6 +188,7 @@ impl Properties {
             self.by_request.remove(&(removed.request, id));
         }
         self.earlier.remove(&id);
+        self.retired.remove(&id);
     }
 
     /// This part's fields of a volume's record.
@@ -189,6 +212,7 @@ impl Properties {
             local_node: own.local_node.map_or(0, |node| node.0),
             accepted_losses: own.accepted_losses,
             earlier: self.earlier(id).cloned(),
+            is_retired: self.is_retired(id),
             ..VolumeRecord::default()
         }
     }
@@ -214,6 +238,7 @@ impl Properties {
         };
         self.insert(id, own);
         self.set_earlier(id, record.earlier.clone());
+        self.set_retired(id, record.is_retired, &mut Touched::default());
     }
 
     pub(in crate::state) fn check(&self, map: &ClusterMap) -> Checked {

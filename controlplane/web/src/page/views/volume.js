@@ -68,7 +68,9 @@ function buttons(volume, snapshots) {
       noun: 'volume',
       name,
       command: 'volume',
-      text: describeLoss(snapshots),
+      text: snapshots.some((one) => one.is_scheduled)
+        ? 'Its data is lost for good. From feature level 8 on, its scheduled snapshots stay for their period.'
+        : describeLoss(snapshots),
       next: '#volumes',
     }),
   ];
