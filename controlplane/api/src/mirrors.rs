@@ -51,11 +51,15 @@ pub async fn run(context: Context) {
     tokio::join!(driver::run(&context), guests::refresh(&context), start::ask_peers(&context));
 }
 
-fn command(context: &Context, (id, term): (u64, u64), step: Step) -> Command {
+fn command(context: &Context, mirror: (u64, u64), step: Step) -> Command {
+    command_at(context, mirror, step, unix_ms())
+}
+
+fn command_at(context: &Context, (id, term): (u64, u64), step: Step, unix_ms: u64) -> Command {
     let command = MirrorCommand {
         id,
         term,
-        unix_ms: unix_ms(),
+        unix_ms,
         request: xsan_common::host::random::number(),
         default_replica_count: context.default_replica_count().into(),
         step: Some(step),
@@ -70,7 +74,11 @@ fn try_step(
     mirror: (u64, u64),
     step: Step,
 ) -> Result<bool, ApiError> {
-    match state.clone().apply(&command(context, mirror, step)) {
+    would_change(state, &command(context, mirror, step))
+}
+
+fn would_change(state: &ClusterState, command: &Command) -> Result<bool, ApiError> {
+    match state.clone().apply(command) {
         (Reply::Refused(refusal), _) => Err(ApiError::Refused(refusal)),
         (_, touched) => Ok(!touched.is_empty()),
     }

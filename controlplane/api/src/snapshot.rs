@@ -1,5 +1,6 @@
 //! Answers requests about snapshots and clones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -157,15 +158,16 @@ pub async fn take(
     // No schedule deletes a copy of another volume's snapshot.
     match request.names.iter().find(is_reserved).filter(|_| request.content_id == 0 && taker == Taker::User) {
         Some(name) => Err(ApiError::Refused(StateError::SnapshotNameReserved { name: name.clone() }.into())),
-        None => take_any(context, request, taker).await,
+        None => take_any(context, request, taker, unix_ms()).await,
     }
 }
 
-/// Like `take`, also with the names of the schedule.
+/// Like `take`, also with the names and the time of the schedule.
 pub async fn take_any(
     context: &Context,
     request: proto::CreateSnapshotsRequest,
     taker: Taker,
+    created_unix_ms: u64,
 ) -> Result<Vec<proto::SnapshotStatus>, ApiError> {
     let proto::CreateSnapshotsRequest { names, content_id } = request;
     if names.is_empty() {
@@ -178,7 +180,7 @@ pub async fn take_any(
         snapshots.push((context.known_volume(volume).await?, own.to_owned()));
     }
     let request = xsan_common::host::random::number();
-    let new = NewSnapshots { snapshots: snapshots.clone(), created_unix_ms: unix_ms(), request, content_id };
+    let new = NewSnapshots { snapshots: snapshots.clone(), created_unix_ms, request, content_id };
     context.handle.propose_and_apply(taker.command(Command::BeginSnapshot(new.into()))).await?;
     let state = wait_for_end(context, request).await;
     let state = state.ok_or_else(|| ApiError::SnapshotUndecided { name: names.join(" ") })?;
@@ -211,6 +213,8 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
         freed_bytes: usage.freed_bytes(snapshot),
         holds: state.hold_statuses(snapshot.id),
         is_scheduled: state.is_scheduled(snapshot),
+        point_id: state.properties().point_id(snapshot.id),
+        kept_until_unix_ms: state.kept_until_unix_ms(snapshot),
     }
 }
 
@@ -219,12 +223,14 @@ pub async fn list(
     context: &Context,
     request: proto::ListSnapshotsRequest,
 ) -> Result<proto::ListSnapshotsReply, ApiError> {
-    let of =
-        if request.volume.is_empty() { None } else { Some(context.known_volume(&request.volume).await?) };
+    let of = match request.volume.as_str() {
+        "" => None,
+        name => Some(volumes_named(context, name, request.or_deleted).await?),
+    };
     // A backup takes a missing snapshot for a deleted one, and the host of its guest may have taken it just now.
     let state = newest(context).await;
     // Leases and Raft must not wait for a long list.
-    let (page, next_page) = blocking(|| page_of(&state, of, &request));
+    let (page, next_page) = blocking(|| page_of(&state, of.as_deref(), &request));
     let ends =
         page.first().zip(page.last()).and_then(|(first, last)| Some([first.snapshot_of?, last.snapshot_of?]));
     let usage = match ends.filter(|_| !request.skips_sizes) {
@@ -238,17 +244,30 @@ pub async fn list(
     Ok(proto::ListSnapshotsReply { snapshots, next_page })
 }
 
+/// The volume with this name. If there is none, `or_deleted` gives the deleted ones that had it.
+async fn volumes_named(context: &Context, name: &str, or_deleted: bool) -> Result<Vec<VolumeId>, ApiError> {
+    if or_deleted {
+        let state = newest(context).await;
+        let retired = BTreeSet::from_iter(state.retired_as(name).map(|volume| volume.id));
+        if !retired.is_empty() && state.map().volume_named(name).is_none() {
+            return Ok(Vec::from_iter(retired));
+        }
+    }
+    Ok(vec![context.known_volume(name).await?])
+}
+
 /// The snapshots of a page, by their volumes and oldest first. The number of a page is the id of its first volume.
 fn page_of<'a>(
     state: &'a ClusterState,
-    of: Option<VolumeId>,
+    of: Option<&[VolumeId]>,
     request: &proto::ListSnapshotsRequest,
 ) -> (Vec<&'a Volume>, u32) {
     let all = &state.map().volumes;
-    let volumes: Box<dyn Iterator<Item = &Volume>> = match of.map(|id| all.get(&id)) {
+    let named = of.map(|ids| Vec::from_iter(ids.iter().filter_map(|id| all.get(id))));
+    let volumes: Box<dyn Iterator<Item = &Volume>> = match named.as_deref() {
         None => Box::new(all.writable()),
-        Some(Some(one)) if request.of_family => Box::new(all.writable_of(one.lineage)),
-        Some(one) => Box::new(one.into_iter()),
+        Some([one]) if request.of_family => Box::new(all.writable_of(one.lineage)),
+        Some(named) => Box::new(named.iter().copied()),
     };
     let is_wanted = |snapshot: &&Volume| {
         let own = snapshot.name.split_once('@').map_or("", |(_, own)| own);

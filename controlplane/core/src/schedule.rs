@@ -6,8 +6,12 @@
 //! Invariants
 //! - Only a newer snapshot displaces an older one. So neither an outage nor a wrong clock deletes all.
 //! - A snapshot that a rule has just asked for is kept. So is one that a change of the schedule has spared.
+//! - A snapshot with a wrong stamp displaces none, and replaces none when its time comes.
+//! - The snapshots of a deleted volume end by time alone. So the caller passes a time that most voters agree on.
 
-use std::collections::BTreeMap;
+mod batches;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use time::UtcDateTime;
 use xsan_formats::ids::VolumeId;
@@ -16,6 +20,7 @@ use xsan_formats::proto::SnapshotRule;
 use xsan_formats::retention::Period;
 
 use crate::state::ClusterState;
+pub use batches::batches;
 
 /// The form of a name, with 0 for each digit.
 const FORM: &str = "auto-00000000-000000";
@@ -25,7 +30,7 @@ const FORM: &str = "auto-00000000-000000";
 pub struct Due {
     /// Volumes that need a snapshot.
     pub volumes: Vec<VolumeId>,
-    /// Snapshots that no rule keeps.
+    /// Snapshots that no rule keeps, and deleted volumes without a snapshot.
     pub expired: Vec<VolumeId>,
 }
 
@@ -72,16 +77,61 @@ pub fn due(state: &ClusterState, unix_ms: u64) -> Due {
     let mut due = Due::default();
     for (volume, rules) in scheduled(state) {
         let snapshots: Vec<&Volume> = state.scheduled_snapshots(volume.id).collect();
-        let (mut kept, mut is_due) = (BTreeMap::new(), false);
+        let (mut kept, mut is_due) = (BTreeSet::new(), false);
         for rule in rules {
-            is_due |= apply(rule, &snapshots, unix_ms, &mut kept);
+            is_due |= add_kept(rule, &snapshots, unix_ms, &mut kept);
         }
         due.volumes.extend((is_due && state.is_worth_a_snapshot(volume)).then_some(volume.id));
         let is_expired =
-            |id: &VolumeId| !kept.contains_key(id) && state.properties().spared_until_unix_ms(*id) <= unix_ms;
+            |id: &VolumeId| !kept.contains(id) && state.properties().spared_until_unix_ms(*id) <= unix_ms;
         due.expired.extend(snapshots.iter().map(|snapshot| snapshot.id).filter(is_expired));
     }
+    for volume in state.properties().retired() {
+        let has_ended = |id: &VolumeId| state.properties().spared_until_unix_ms(*id) <= unix_ms;
+        due.expired.extend(state.scheduled_snapshots(volume).map(|snapshot| snapshot.id).filter(has_ended));
+        let is_needless = state.snapshots_of(volume).next().is_none() && state.mirrors().of(volume).is_none();
+        due.expired.extend(is_needless.then_some(volume));
+    }
     due
+}
+
+/// Adds the snapshots that a rule keeps. Returns whether the present period lacks one.
+///
+/// The order of the snapshots is certain, and their stamps are not. So a period begins again after a stamp of another one.
+fn add_kept(rule: &SnapshotRule, snapshots: &[&Volume], unix_ms: u64, kept: &mut BTreeSet<VolumeId>) -> bool {
+    let (period, keep) = (Period::Every(rule.every_ms), rule.keep as usize);
+    let (present, number) = (period.number(unix_ms), |one: &Volume| period.number(one.created_unix_ms));
+    let (mut past, mut periods) = (Vec::new(), BTreeSet::new());
+    for snapshot in snapshots.iter().rev() {
+        if number(snapshot) <= present {
+            periods.insert(number(snapshot));
+            past.push(*snapshot);
+        } else if periods.len() <= keep {
+            // Its stamp or the present time is wrong. It stays until enough later periods follow it.
+            kept.insert(snapshot.id);
+        }
+    }
+    let oldest = periods.iter().rev().take(keep).next_back().copied().unwrap_or(u64::MAX);
+    let firsts = past.chunk_by(|one, next| number(one) == number(next)).filter_map(<[_]>::last);
+    kept.extend(firsts.filter(|first| number(first) >= oldest).map(|first| first.id));
+    past.first().is_none_or(|newest| number(newest) != present)
+}
+
+/// The times until which the scheduled snapshots of a volume stay if it is deleted now.
+///
+/// Each stays as long as it would have with its volume, and at least for one whole period.
+pub fn ends_after_deletion(state: &ClusterState, volume: &Volume, unix_ms: u64) -> BTreeMap<VolumeId, u64> {
+    let (snapshots, mut all) = (Vec::from_iter(state.scheduled_snapshots(volume.id)), BTreeMap::new());
+    for rule in state.schedule_of(volume) {
+        let mut ends = BTreeMap::new();
+        add_ends(rule, &snapshots, unix_ms, &mut ends);
+        for id in snapshots.iter().map(|snapshot| snapshot.id) {
+            let own = ends.get(&id).map_or(unix_ms, |end| unix_ms.saturating_add(rule.every_ms).max(*end));
+            let end = all.entry(id).or_insert_with(|| state.properties().spared_until_unix_ms(id));
+            *end = own.max(*end);
+        }
+    }
+    all
 }
 
 /// Returns the snapshots that the schedules of `after` delete earlier than those of `before`, if no snapshot fails.
@@ -98,7 +148,7 @@ pub fn shortened(before: &ClusterState, after: &ClusterState, unix_ms: u64) -> V
         let [old_ends, new_ends] = [old, new].map(|rules| {
             let mut ends = BTreeMap::new();
             for rule in rules {
-                apply(rule, &snapshots, unix_ms, &mut ends);
+                add_ends(rule, &snapshots, unix_ms, &mut ends);
             }
             ends
         });
@@ -118,14 +168,8 @@ pub fn shortened(before: &ClusterState, after: &ClusterState, unix_ms: u64) -> V
     all
 }
 
-/// Adds the snapshots that a rule keeps, each with the time at which later ones displace it.
-/// Returns whether the present period lacks one.
-fn apply(
-    rule: &SnapshotRule,
-    snapshots: &[&Volume],
-    unix_ms: u64,
-    kept: &mut BTreeMap<VolumeId, u64>,
-) -> bool {
+/// Adds the time at which later snapshots displace each one that a rule keeps. Raft's log depends on these times.
+fn add_ends(rule: &SnapshotRule, snapshots: &[&Volume], unix_ms: u64, kept: &mut BTreeMap<VolumeId, u64>) {
     let (every_ms, keep) = (rule.every_ms.max(1), u64::from(rule.keep));
     let (period, times) =
         (Period::Every(every_ms), snapshots.iter().map(|one| (one.created_unix_ms, one.id)));
@@ -140,7 +184,6 @@ fn apply(
         let end = kept.entry(id).or_default();
         *end = last_period.saturating_mul(every_ms).max(*end);
     }
-    is_due
 }
 
 #[cfg(test)]

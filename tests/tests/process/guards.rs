@@ -98,7 +98,8 @@ fn a_new_schedule_deletes_only_snapshots_that_it_has_named() {
         .unwrap();
     let (succeeded, screen) = answering(&cluster, "volume delete kept", "n");
     assert!(!succeeded && screen.contains(&kept), "{screen}");
-    assert!(cluster.run("volume delete kept --yes").unwrap().contains(&kept));
+    assert!(cluster.run("volume delete kept --yes --now").unwrap().contains(&kept));
+    assert_eq!(of(&names(&cli_json(&cluster, "snapshot list")), "kept"), [""; 0]);
 }
 
 /// QEMU connects again only for its next request. Until then, its volume could be rolled back or deleted.

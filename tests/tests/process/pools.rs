@@ -3,6 +3,7 @@
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
@@ -345,7 +346,21 @@ fn a_guest_holds_its_file_without_locks_or_a_connection() {
 fn owners_hold_on_all_hosts_and_across_restarts() {
     let cluster = cluster_with_pool(2);
     let (here, there) = (Host::start(&cluster, 0).unwrap(), Host::start(&cluster, 1).unwrap());
-    create(&here.path("vm.img"));
+    create(&here.path("vm.img")).set_permissions(Permissions::from_mode(0o644)).unwrap();
+    // Regression: every user could list a pool, and read the files that a usual umask had made.
+    let may = |group: u32| {
+        ["ls /dev/fd/0/images", "cat /dev/fd/0/images/vm.img", "test -x /dev/fd/0/images"].map(|script| {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", script]).uid(65_534).gid(group).stdin(File::open(here.path("..")).unwrap());
+            shell.output().unwrap().status.success()
+        })
+    };
+    let kvm = fs::metadata(here.path("")).unwrap().gid();
+    chown(here.path("vm.img"), None, Some(kvm)).unwrap();
+    assert_eq!([may(65_534), may(kvm)], [[false, false, true], [true; 3]]);
+    fs::set_permissions(here.path(""), Permissions::from_mode(0o775)).unwrap();
+    fs::set_permissions(here.path("vm.img"), Permissions::from_mode(0o644)).unwrap();
+    expect([true; 3], || may(65_534));
     for (name, mode) in [("vm.img", 0o640), ("", 0o751)] {
         chown(here.path(name), Some(64055), Some(77)).unwrap();
         fs::set_permissions(here.path(name), Permissions::from_mode(mode)).unwrap();

@@ -9,6 +9,7 @@ use xsan_tests::cluster::control::Control;
 use xsan_tests::cluster::node::{NodeOptions, Part};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::faults::switch::Link;
+use xsan_tests::guests::hypervisor::Hypervisor;
 use xsan_tests::load::nbd::Client;
 use xsan_tests::support::wait::{Look, until};
 
@@ -286,4 +287,64 @@ mod large {
         let is_count = |line: &str| line.starts_with("xsan_limit_used{") && line.ends_with(" 105602.0");
         assert!(metrics.lines().any(is_count), "{metrics}");
     }
+}
+
+/// Regression: the schedule cut a pool across the disks of a guest, and a rollback compared only names.
+/// `rm` in the pool then took the scheduled snapshots along.
+#[test]
+fn a_schedule_gives_a_guest_one_point_that_outlives_its_files() {
+    let cluster = Cluster::start_small(1).unwrap();
+    let host = Hypervisor::start(&cluster).unwrap();
+    let mut contents = Vec::new();
+    for number in 0..18 {
+        let file = format!("xsan-pool/{number}");
+        cluster.create_volume(&file, "1MiB", 1).unwrap();
+        contents.push(cluster.fill(0, &file, PAGE, number).unwrap());
+    }
+    host.libvirt.virsh(&["pool-refresh", "xsan-pool"]).unwrap();
+    host.libvirt.define("web", "vol=xsan-pool/0").unwrap();
+    host.attach_file("web", "17", "raw", "vdb").unwrap();
+    for file in [0, 17] {
+        cluster.run(&format!("snapshot create xsan-pool/{file}@mine")).unwrap();
+    }
+    let refused = cluster.cli(&["vm", "rollback", "web", "mine", "--yes"]).unwrap();
+    refused.refused_with(&[Code::PointsDiffer], &["xsan-pool/17@mine"]).unwrap();
+
+    cluster.run("policy set default --snapshots 7d:2").unwrap();
+    let scheduled = |volume: &str| {
+        let found = until("a scheduled snapshot", RESYNC_DEADLINE, || {
+            let all = cluster.cli_json(&["snapshot", "list", volume])?;
+            let found = all.as_array().unwrap().iter().find(|one| one["is_scheduled"] == true);
+            Ok(found.cloned().map_or_else(|| Look::NotYet(all.to_string()), Look::Done))
+        });
+        found.unwrap()
+    };
+    let points =
+        ["xsan-pool/0", "xsan-pool/17", "xsan-pool/16"].map(|file| scheduled(file)["point_id"].clone());
+    assert!(points[0] == points[1] && points[0] != points[2], "{points:?}");
+    let name = |snapshot: &Value| snapshot["name"].as_str().unwrap().to_owned();
+    let first = name(&scheduled("xsan-pool/0"));
+    cluster.run_in_the_end(&format!("vm rollback web {} --yes", first.split_once('@').unwrap().1)).unwrap();
+
+    host.libvirt.virsh(&["vol-delete", "5", "--pool", "xsan-pool"]).unwrap();
+    host.libvirt.virsh(&["pool-refresh", "xsan-pool"]).unwrap();
+    let listed =
+        cluster.run("volume list").unwrap() + &host.libvirt.virsh(&["vol-list", "xsan-pool"]).unwrap();
+    assert!(!listed.contains("xsan-pool/5"), "{listed}");
+    let kept = scheduled("xsan-pool/5");
+    assert!(kept["kept_until_unix_ms"].is_u64(), "{kept}");
+    cluster.run(&format!("volume clone {} xsan-pool/5", name(&kept))).unwrap();
+    assert!(cluster.content(0, "xsan-pool/5", PAGE).unwrap() == contents[5]);
+
+    let said = cluster.run_in_the_end("volume delete xsan-pool/6 --yes").unwrap();
+    let retired = scheduled("xsan-pool/6")["volume"].as_str().unwrap().to_owned();
+    assert!(said.contains(&format!("volume delete {retired} --now")), "{said}");
+    cluster
+        .cli(&["volume", "delete", &retired, "--yes"])
+        .unwrap()
+        .refused_with(&[Code::VolumeDeleted], &["--now"])
+        .unwrap();
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
+    cluster.run(&format!("volume delete {retired} --now --yes")).unwrap();
+    assert!(!cluster.run("snapshot list").unwrap().contains(&retired));
 }

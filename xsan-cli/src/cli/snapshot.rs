@@ -45,7 +45,8 @@ pub enum SnapshotCommand {
     },
     /// List the snapshots of a volume, or of all volumes
     #[command(after_help = "Example:\n  xsan-cli snapshot list vm-1\n\n\
-        Clients open a snapshot by its name like a volume, but cannot write to it.")]
+        Clients open a snapshot by its name like a volume, but cannot write to it.\n\
+        The scheduled snapshots of a deleted volume stay for their period, as vm-1+deleted-7@SNAPSHOT.")]
     List {
         /// Name of the volume
         volume: Option<String>,
@@ -90,7 +91,9 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             if as_json { list_json(&snapshots) } else { list(&snapshots) }
         }
         SnapshotCommand::List { volume } => {
-            let snapshots = client.list_snapshots(volume.as_deref()).await?;
+            let volume = volume.unwrap_or_default();
+            let request = ListSnapshotsRequest { volume, or_deleted: true, ..Default::default() };
+            let snapshots = client.find_snapshots(request).await?;
             if as_json { list_json(&snapshots) } else { list(&snapshots) }
         }
         SnapshotCommand::Delete { name, yes } => {
@@ -166,6 +169,7 @@ pub(super) fn list(snapshots: &[SnapshotStatus]) -> String {
             join(&status.attached),
             size_if_known(status.used_bytes),
             size_if_known(status.freed_bytes),
+            status.kept_until_unix_ms.map(time).unwrap_or_default(),
         ]
     });
     let columns = [
@@ -176,9 +180,18 @@ pub(super) fn list(snapshots: &[SnapshotStatus]) -> String {
         Text("OPEN ON"),
         Number("USED"),
         Number("DELETE FREES"),
+        Text("KEPT UNTIL"),
     ];
     // The space of new snapshots is not counted.
-    let count =
-        columns.len() - if snapshots.iter().any(|status| status.used_bytes.is_some()) { 0 } else { 2 };
+    let has_sizes = snapshots.iter().any(|status| status.used_bytes.is_some());
+    let has_ends = snapshots.iter().any(|status| status.kept_until_unix_ms.is_some());
+    let count = columns.len()
+        - if has_ends {
+            0
+        } else if has_sizes {
+            1
+        } else {
+            3
+        };
     table(&columns[..count], rows.map(|row| row[..count].to_vec()))
 }

@@ -128,7 +128,7 @@ pub enum VmCommand {
     Rollback {
         /// Name or UUID of the virtual machine
         vm: String,
-        /// The name that vm snapshot got
+        /// The name that vm snapshot got, or that of a scheduled snapshot
         name: String,
         /// Do not ask for confirmation
         #[arg(long, short)]

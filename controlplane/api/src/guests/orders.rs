@@ -145,6 +145,7 @@ async fn roll_back(
 ) -> Result<proto::RollBackGuestReply, ApiError> {
     let (guest, state) = (current(context, &request.guest).await?, context.handle.state());
     let (mut snapshots, mut reply) = (Vec::new(), proto::RollBackGuestReply::default());
+    let mut first = None;
     for image in guest.seen().images.iter().filter(|image| !image.is_read_only) {
         let Some(volume) = state.map().volumes.get(&VolumeId(image.volume)) else { continue };
         let name = format!("{}@{}", volume.name, request.snapshot);
@@ -162,19 +163,19 @@ async fn roll_back(
                     format!("{name} does not exist; xsan-cli snapshot rollback changes single disks"),
                 );
             }
-            (None, Some(snapshot))
-                if !image.is_backing && guest.partial_snapshots.contains(&snapshot.id.0) =>
-            {
-                let remedy = "roll back both files with xsan-cli snapshot rollback, and make the overlay its disk again";
-                return refuse(
-                    &guest,
-                    format!("{name} lacks the data of an overlay that was merged since; {remedy}"),
-                );
-            }
-            (None, Some(snapshot)) if snapshots.contains(&snapshot.id.0) => {}
-            (None, Some(snapshot)) => {
-                snapshots.push(snapshot.id.0);
-                reply.snapshots.push(name);
+            (None, Some(named)) => {
+                let snapshot = state.of_same_point(first.get_or_insert(named), named)?;
+                if !image.is_backing && guest.partial_snapshots.contains(&snapshot.id.0) {
+                    let name = &snapshot.name;
+                    let remedy = "roll back both files with xsan-cli snapshot rollback, and make the overlay its disk again";
+                    return refuse(
+                        &guest,
+                        format!("{name} lacks the data of an overlay that was merged since; {remedy}"),
+                    );
+                } else if !snapshots.contains(&snapshot.id.0) {
+                    snapshots.push(snapshot.id.0);
+                    reply.snapshots.push(snapshot.name.clone());
+                }
             }
         }
     }

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use xsan_control_core::state::command::Command;
+use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::mirrors::{bounded, check_summary};
 use xsan_control_core::state::{ClusterState, Departure};
 use xsan_control_raft::clock::unix_ms;
@@ -20,10 +21,11 @@ use xsan_protocol::proto::change_roster::Change;
 use xsan_protocol::proto::mirror_command::{Hear, Step};
 use xsan_protocol::proto::{Mirror, MirrorRole, ReadMirrorsReply, Site, backup_command};
 
-use super::{command, commit, try_step};
+use super::{command, command_at, commit, try_step, would_change};
 use crate::error::ApiError;
 use crate::observe::fan_out;
 use crate::peers::link::PeerLink;
+use crate::schedule::Clock;
 use crate::{Context, backup_schedules};
 
 /// Steps that depend on the time are at most this late.
@@ -190,8 +192,9 @@ fn workers(context: &Context, state: &ClusterState) -> Option<Vec<u32>> {
 }
 
 async fn keep_stepping(context: Context, id: u64) {
-    let (mut states, mut last_role) = (context.handle.watch_state(), None);
+    let (mut states, mut last_role, mut clock) = (context.handle.watch_state(), None, None);
     loop {
+        clock = Clock::refresh(clock, &context).await;
         let state = states.borrow_and_update().clone();
         if let Some((mirror, workers)) = state.mirrors().with_id(id).zip(workers(&context, &state)) {
             if last_role.replace(mirror.role()).is_some_and(|last| last != mirror.role()) {
@@ -203,7 +206,7 @@ async fn keep_stepping(context: Context, id: u64) {
                 );
                 context.leader.add_event("mirror-role", format!("mirror {}", mirror.name), message);
             }
-            let problem = match take_step(&context, &state, mirror, &workers).await {
+            let problem = match take_step(&context, &state, mirror, &workers, clock).await {
                 Ok(true) => continue,
                 Ok(false) => String::new(),
                 Err(ApiError::Refused(refusal)) if refusal.code != Code::Busy => {
@@ -235,9 +238,13 @@ async fn take_step(
     state: &ClusterState,
     mirror: &Mirror,
     workers: &[u32],
+    clock: Option<Clock>,
 ) -> Result<bool, ApiError> {
-    let Some(step) = state.due_step(mirror, unix_ms(), workers) else { return Ok(false) };
-    if !try_step(context, state, (mirror.id, mirror.term), step.clone())? {
+    let refused = |problem| StateError::MirrorRefused { name: mirror.name.clone(), problem };
+    let now = clock.ok_or_else(|| refused(format!("{}; {}", Clock::PROBLEM, Clock::REMEDY)))?.now();
+    let Some(step) = state.due_step(mirror, now, workers) else { return Ok(false) };
+    let command = command_at(context, (mirror.id, mirror.term), step.clone(), now);
+    if !would_change(state, &command)? {
         return Ok(false);
     }
     if let Step::Stabilize(point) = step {
@@ -248,14 +255,11 @@ async fn take_step(
         if join_all(volumes.into_iter().map(|volume| fan_out::flush(context, volume))).await.contains(&false)
         {
             let problem = "its new point cannot be flushed, because too many nodes are down".to_owned();
-            return Err(xsan_control_core::state::error::StateError::MirrorRefused {
-                name: mirror.name.clone(),
-                problem,
-            }
-            .into());
+            return Err(refused(problem).into());
         }
     }
-    commit(context, (mirror.id, mirror.term), step).await.map(|_| true)
+    context.handle.propose_and_apply(command).await?;
+    Ok(true)
 }
 
 async fn keep_backing_up(context: Context) {

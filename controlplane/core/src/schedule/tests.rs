@@ -1,3 +1,6 @@
+mod guests;
+mod retired;
+
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::objects::volume_label;
 use xsan_formats::proto::{PolicyChange, SnapshotRules};
@@ -41,8 +44,11 @@ fn take(state: &mut ClusterState, volume: VolumeId, name: String, unix_ms: u64) 
 fn run(state: &mut ClusterState, times: std::ops::Range<u64>) {
     for now in times.step_by(10 * MINUTE as usize) {
         due(state, now).volumes.into_iter().for_each(|volume| take(state, volume, name(now), now));
-        for snapshot in due(state, now).expired {
-            state.apply(&Command::DeleteVolume(DeleteVolume { volume: snapshot.0 }));
+        // A deleted volume follows its last snapshot.
+        for _ in 0..2 {
+            for snapshot in due(state, now).expired {
+                state.apply(&Command::DeleteVolume(DeleteVolume { volume: snapshot.0 }));
+            }
         }
         assert_eq!(due(state, now), Due::default());
     }
@@ -92,6 +98,23 @@ fn a_clock_that_jumps_neither_deletes_all_nor_stops_the_schedule() {
         names(&state, volume),
         ["auto-20280208-000000", "auto-20270104-020000", "auto-20270104-030000"]
     );
+    run(&mut state, MONDAY + 4 * HOUR..MONDAY + 5 * HOUR);
+    assert_eq!(names(&state, volume), ["auto-20270104-030000", "auto-20270104-040000"]);
+}
+
+/// Regression: when the time of a wrong stamp came, its old content stood for that period, which got no snapshot.
+#[test]
+fn a_wrong_stamp_neither_displaces_nor_replaces_a_snapshot() {
+    for wrong in [MONDAY + 40 * DAY, MONDAY + 3 * DAY, MONDAY - 40 * DAY] {
+        let (mut state, volume) = scheduled(&[(DAY, 5)]);
+        run(&mut state, MONDAY..MONDAY + DAY + HOUR);
+        take(&mut state, volume, name(wrong + 1000), wrong + 1000);
+        run(&mut state, MONDAY + DAY + HOUR..MONDAY + 4 * DAY + HOUR);
+        let all = names(&state, volume);
+        assert!((0..5).all(|day| all.contains(&name(MONDAY + day * DAY).as_str())), "{all:?}");
+        run(&mut state, MONDAY + 4 * DAY + HOUR..MONDAY + 9 * DAY);
+        assert_eq!(names(&state, volume), Vec::from_iter((4..9).map(|day| name(MONDAY + day * DAY))));
+    }
 }
 
 /// Gives the volume's policy other rules. Returns the snapshots that these shorten.

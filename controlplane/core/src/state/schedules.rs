@@ -19,7 +19,7 @@ use crate::schedule;
 impl ClusterState {
     /// The rules by which a volume gets and loses snapshots. A file system has them at its data volume.
     pub fn schedule_of(&self, volume: &Volume) -> &[SnapshotRule] {
-        let follows = self.volumes.get(volume.id).follows_policy;
+        let follows = self.volumes.get(volume.id).follows_policy && !self.volumes.is_retired(volume.id);
         let policy = self.policies.recorded(&volume.policy);
         policy
             .filter(|_| {
@@ -40,15 +40,19 @@ impl ClusterState {
     /// Whether the schedule of its volume will delete a snapshot.
     pub fn is_scheduled(&self, snapshot: &Volume) -> bool {
         let volume = snapshot.snapshot_of.and_then(|id| self.map.volumes.get(&id));
-        volume.is_some_and(|volume| !self.schedule_of(volume).is_empty()) && self.is_of_schedule(snapshot)
+        volume.is_some_and(|volume| self.expires_snapshots(volume)) && self.is_of_schedule(snapshot)
     }
 
-    /// The snapshots that are deleted with a volume. Its schedule would replace them faster than a user deletes them.
+    fn expires_snapshots(&self, volume: &Volume) -> bool {
+        !self.schedule_of(volume).is_empty() || self.volumes.is_retired(volume.id)
+    }
+
+    /// The snapshots that `DeleteVolume` takes along. The schedule would replace them faster than a user deletes them.
     ///
     /// Those of its backups go too: neither libvirt nor a script knows their names.
     pub fn deleted_with(&self, volume: &Volume) -> impl Iterator<Item = &Volume> {
         let has_schedule = match self.feature_level() >= FeatureLevel::GUARDS {
-            true => !self.schedule_of(volume).is_empty(),
+            true => self.expires_snapshots(volume),
             // Earlier releases take a label for the policy.
             false => self.policies.get(&volume.policy).is_some_and(|policy| !policy.snapshots.is_empty()),
         };

@@ -14,8 +14,9 @@
 //! If a process does not confirm in time, `EndSnapshot` only ends the freeze.
 //! The layers are then as after the deletion of a snapshot.
 //!
-//! `layers` adds and removes the layers.
+//! `layers` adds and removes the layers. `retired` keeps the scheduled snapshots of deleted volumes.
 
+mod retired;
 mod table;
 
 use xsan_formats::feature::FeatureLevel;
@@ -72,6 +73,16 @@ impl ClusterState {
         let may_have_data = self.scheduled_file_system(volume).is_some()
             || !self.volumes.is_unopened(volume.id) && self.changeable(volume.id).is_ok();
         may_have_data && self.admit(volume, Intent::Snapshot).is_ok()
+    }
+
+    /// Returns the snapshot of the volume of `named` that was taken together with `first`.
+    ///
+    /// Equal names prove nothing: two commands may have used one. It has another name if its own was taken.
+    pub fn of_same_point<'a>(&'a self, first: &Volume, named: &'a Volume) -> Result<&'a Volume, StateError> {
+        let point = self.volumes.point_id(first.id);
+        let mut all = named.snapshot_of.into_iter().flat_map(|volume| self.snapshots_of(volume));
+        all.find(|snapshot| self.volumes.point_id(snapshot.id) == point)
+            .ok_or_else(|| StateError::PointsDiffer { one: first.name.clone(), other: named.name.clone() })
     }
 
     /// Refuses a change of a snapshot.

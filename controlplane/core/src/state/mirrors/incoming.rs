@@ -309,6 +309,7 @@ impl ClusterState {
             };
             (member.has_left, member.is_deleted) = (false, false);
             let id = VolumeId(member.volumes[0]);
+            self.volumes.set_retired(id, false, touched);
             if let Some(store) = self.store_of_member(member).cloned() {
                 self.replace_buckets(store.id, item, touched);
                 if is_placeholder(&store.name, member.id) && self.keeps_whole() {

@@ -35,7 +35,7 @@ pub(super) fn check_patterns(mirror: &str, patterns: &NamePatterns) -> Result {
 impl ClusterState {
     /// The name by which a pattern selects a volume. A store has that of its data volume, and a pool's parent has none.
     fn selectable_name<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
-        if volume.snapshot_of.is_some() {
+        if volume.snapshot_of.is_some() || self.volumes.is_retired(volume.id) {
             None
         } else if is_internal(&volume.name) {
             let store = self.store_of(volume.id).filter(|store| store.data_volume == volume.id.0);

@@ -1,22 +1,23 @@
 //! Patterns, clones and calendars of mirrors, and what of them holds below their feature level.
 
+use xsan_formats::checksum::crc64;
 use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::map::Volume;
 use xsan_formats::proto::command::RecordDamage;
-use xsan_formats::proto::mirror_command::{Add, Create, Step};
+use xsan_formats::proto::mirror_command::{Add, Create, ForcePromotion, Step};
 use xsan_formats::proto::{
-    GroupDamage, Hold, LostPages, MirrorCommand, MirrorSelection, MirrorSettingsChange, NamePatterns,
-    PolicyChange,
+    GroupDamage, GuestDefinition, Hold, LostPages, MirrorCommand, MirrorGuest, MirrorImage, MirrorSelection,
+    MirrorSettingsChange, NamePatterns, PolicyChange, SnapshotRule, SnapshotRules,
 };
 
 use super::{HOUR_MS, Pair};
-use crate::sample;
 use crate::state::command::{
-    CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume, ServePool, SetPolicy,
-    TakeHold,
+    CloneSnapshot, Command, DeleteVolume, EndSnapshot, NewSnapshots, NewVolume, RetireVolume, ServePool,
+    SetPolicy, TakeHold,
 };
+use crate::{sample, schedule};
 
 fn prefix(text: &str) -> MirrorSelection {
     let patterns = Some(NamePatterns { prefixes: vec![text.into()], all: false });
@@ -275,4 +276,65 @@ fn a_new_mirror_reports_all_taken_names_at_once() {
         Command::ChangeMirror(Box::new(MirrorCommand { id: super::ID, step, ..Default::default() }));
     let message = pair.sites[1].tried(&command).map(drop).expect_err("the names are taken").message;
     assert!(message.contains("volume named db") && message.contains("file system named home"), "{message}");
+}
+
+/// The primary deletes a member whose snapshots stay. After a failover, the member may return.
+#[test]
+fn a_deleted_member_keeps_its_scheduled_snapshots() {
+    for is_sent in [true, false] {
+        let mut pair = Pair::new();
+        let snapshots = Some(SnapshotRules { rules: vec![SnapshotRule { every_ms: HOUR_MS, keep: 2 }] });
+        pair.apply(
+            0,
+            &Command::ChangePolicy(PolicyChange { name: "default".into(), snapshots, ..Default::default() }),
+        );
+        pair.create(0, "red-1");
+        pair.add(prefix("red-"));
+        pair.settle();
+        let (id, unix_ms) = (pair.volume(0, "red-1").id, pair.unix_ms);
+        let new = NewSnapshots {
+            snapshots: vec![(id, schedule::name(unix_ms))],
+            request: 50,
+            ..Default::default()
+        };
+        pair.apply(0, &Command::BeginSnapshot(new.into()));
+        pair.apply(0, &Command::EndSnapshot(EndSnapshot { request: 50, taken: true }));
+        assert_eq!(pair.apply(0, &Command::RetireVolume(RetireVolume { volume: id.0, unix_ms })), None);
+        if is_sent {
+            (0..2).for_each(|_| pair.send_point(1));
+            assert!(pair.members(1).is_empty() && pair.sites[0].mirrors().of(id).is_none());
+        } else {
+            let point = pair.mirror(1).history().next_back().expect("one has arrived").id();
+            assert_eq!(pair.step(1, Step::ForcePromotion(ForcePromotion { point, peer_term: 1 })), None);
+            pair.settle();
+            assert_eq!(pair.step(0, Step::Rejoin(true)), None);
+            pair.settle();
+            pair.step(1, Step::AskForPoint(true));
+            pair.settle();
+            assert_eq!(pair.members(0), ["red-1"]);
+        }
+        let state = &pair.sites[0];
+        assert_eq!((state.properties().is_retired(id), state.scheduled_snapshots(id).count()), (is_sent, 1));
+    }
+}
+
+/// Regression: `1.sock` of a guest's definition was another guest's disk at the standby.
+#[test]
+fn the_standby_knows_the_volume_behind_a_socket_from_level_8_on() {
+    for levels in [[8, 8], [7, 8], [8, 7]] {
+        let mut pair = Pair::new();
+        for (site, level) in pair.sites.iter_mut().zip(levels) {
+            *site = sample::at_level(site, FeatureLevel::from_message(level));
+        }
+        let (xml, volume) = ("<domain/>".to_owned(), pair.volume(0, "db").id.0);
+        let (digest, images) =
+            (crc64(xml.as_bytes()), vec![MirrorImage { volume, name: "old".into(), member: 0 }]);
+        let guests = vec![MirrorGuest { name: "web".into(), definition: digest, node: 1, images }];
+        let add = Add { guests, definitions: vec![GuestDefinition { digest, xml }], ..Add::default() };
+        assert_eq!(pair.step(0, Step::Add(add)), None);
+        pair.settle();
+        let found = pair.sites[1].images_of(pair.mirror(1), &pair.mirror(1).guests[0]);
+        let found = Vec::from_iter(found.iter().map(|(image, here)| (image.volume, &*image.name, &**here)));
+        assert_eq!(found, [if levels == [8, 8] { (volume, "old", "db") } else { (0, "db", "db") }]);
+    }
 }
