@@ -149,6 +149,14 @@ impl Lab {
     }
 }
 
+/// Stands in for SSH: it leads to the other host's libvirtd, and records what it sends.
+const SSH: &str = r#"#!/bin/bash
+while [ "$1" != -- ]; do shift; done
+exec 3<> "/dev/tcp/$2/16509"
+cat <&3 &
+tee -a /var/log/ssh >&3
+kill $!
+"#;
 const IDLE: &str = "/usr/bin/virt-install --memory 64 --vcpus 1";
 
 #[test]
@@ -421,7 +429,13 @@ fn a_managed_save_keeps_its_disks_or_is_refused() {
 fn local_things_are_named_and_uefi_variables_and_the_tpm_move_to_the_pool() {
     let lab = Lab::start().unwrap();
     lab.run(1, "truncate -s 1M /var/lib/install.iso").unwrap();
-    lab.define("iso", &format!("{IDLE} --disk /var/lib/install.iso,device=cdrom"), &[]).unwrap();
+    lab.define("iso", &format!("{IDLE} --disk /var/lib/install.iso,device=cdrom"), &["vhost-user"]).unwrap();
+    // Its socket has the name that 0.5.0 gave it.
+    let bare = r"s/-[0-9a-f]*\.sock/.sock/";
+    let link =
+        format!("socket=$(xsan-cli vm socket iso-vhost-user); ln $socket $(echo $socket | sed '{bare}')");
+    lab.run(1, &format!("{link}; virsh dumpxml iso | sed '{bare}' > /run/iso; virsh define /run/iso"))
+        .unwrap();
     lab.run(1, "virsh start iso").unwrap();
     lab.refuses(1, "xsan-cli vm protect iso", "because of its disk sda");
     lab.refuses(2, "xsan-cli node evacuate host-1", "only its host has its disk sda");
@@ -430,8 +444,12 @@ fn local_things_are_named_and_uefi_variables_and_the_tpm_move_to_the_pool() {
     lab.refuses(1, "XSAN_TRANSPORT=tls xsan-cli doctor", "at qemu+tls://192.168.1.1");
     lab.run(1, "XSAN_TRANSPORT=tcp xsan-cli doctor | grep 'its guests can move to host-'").unwrap();
     lab.refuses(2, "xsan-cli vm move iso --to host-2 --transport tls", "stays at host-1");
-    lab.run(2, "xsan-cli node evacuate host-1 --transport tcp | grep 'iso  *host-1  *host-.  *moved'")
-        .unwrap();
+    // Regression: the memory went past SSH, in plain.
+    let ssh = lab.network.directory.join("bin/ssh");
+    std::fs::write(&ssh, SSH).unwrap();
+    lab.run(1, &format!("chmod +x {}", ssh.display())).unwrap();
+    lab.run(2, "xsan-cli node evacuate host-1 | grep 'iso  *host-1  *host-.  *moved'").unwrap();
+    lab.run(1, "grep -qa pc.bios /var/log/ssh").unwrap();
     lab.run(
         2,
         "xsan-cli node evacuate host-1 --back --transport tcp; xsan-cli vm info iso | grep 'Node  *host-1'",

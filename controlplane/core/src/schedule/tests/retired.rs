@@ -103,5 +103,5 @@ fn a_tenant_has_room_for_the_way_back_but_not_for_any_number_of_deleted_volumes(
         take(&mut state, volume, crate::schedule::name(now), now);
         retire(&mut state, "web-1", MONDAY);
     }
-    assert_eq!(create(&mut state, "web-1", ""), Some(Code::QuotaExceeded));
+    assert_eq!(create(&mut state, "web-1", ""), Some(Code::TenantFull));
 }

@@ -299,13 +299,20 @@ fn a_deleted_member_keeps_its_scheduled_snapshots() {
         };
         pair.apply(0, &Command::BeginSnapshot(new.into()));
         pair.apply(0, &Command::EndSnapshot(EndSnapshot { request: 50, taken: true }));
+        // It stays a member until this point is sent.
+        pair.is_readable = false;
+        pair.send_point(1);
         assert_eq!(pair.apply(0, &Command::RetireVolume(RetireVolume { volume: id.0, unix_ms })), None);
+        assert!(pair.sites[0].mirrors().of(id).is_some());
         if is_sent {
+            pair.is_readable = true;
+            pair.settle();
             (0..2).for_each(|_| pair.send_point(1));
             assert!(pair.members(1).is_empty() && pair.sites[0].mirrors().of(id).is_none());
         } else {
             let point = pair.mirror(1).history().next_back().expect("one has arrived").id();
             assert_eq!(pair.step(1, Step::ForcePromotion(ForcePromotion { point, peer_term: 1 })), None);
+            pair.is_readable = true;
             pair.settle();
             assert_eq!(pair.step(0, Step::Rejoin(true)), None);
             pair.settle();
