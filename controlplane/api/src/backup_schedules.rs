@@ -80,11 +80,8 @@ fn check(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Refuses a plan that would now save an encrypted source without encryption. Each backup checks that again.
-fn check_secrecy(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
-    if !plan.passphrase.is_empty() || plan.allow_unencrypted != Some(false) {
-        return Ok(());
-    }
+/// One of the encrypted sources that a plan covers now.
+pub fn encrypted_source(state: &ClusterState, plan: &BackupPlan) -> Option<String> {
     let (map, catalog) = (state.map(), state.catalog());
     let is_of_guest = |volume: &Volume| {
         state.guests().of(volume.id).any(|guest| {
@@ -103,9 +100,15 @@ fn check_secrecy(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError
         let buckets = catalog.buckets_in(store.id).map(|bucket| format!("{}/", bucket.name));
         buckets.chain((store.kind() == StoreKind::Files).then(|| format!("{}:", store.name)))
     });
-    let mut sources =
-        volumes.map(|volume| volume.name.clone()).chain(in_stores.filter(|name| plan.covers(name)));
-    let Some(source) = sources.next() else { return Ok(()) };
+    volumes.map(|volume| volume.name.clone()).chain(in_stores.filter(|name| plan.covers(name))).next()
+}
+
+/// Refuses a plan that would now save an encrypted source without encryption. Each backup checks that again.
+fn check_secrecy(state: &ClusterState, plan: &BackupPlan) -> Result<(), ApiError> {
+    if !plan.passphrase.is_empty() || plan.allow_unencrypted != Some(false) {
+        return Ok(());
+    }
+    let Some(source) = encrypted_source(state, plan) else { return Ok(()) };
     let (code, object) = (Code::BackupUnencrypted, format!("backup schedule {}", plan.name));
     let message = format!("{object}: {source} is encrypted, and its points would not be");
     Err(ApiError::Refused(Refusal { code, object, message }))

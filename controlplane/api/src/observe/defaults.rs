@@ -10,6 +10,7 @@ use xsan_protocol::roster::prefixes_overlap;
 
 use super::plans::shortened;
 use super::survey::Survey;
+use crate::backup_schedules::encrypted_source;
 
 /// The check, the object, the message and the remedy of each finding.
 pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
@@ -31,6 +32,7 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
         .volumes
         .writable()
         .filter(|volume| !is_internal(&volume.name) && !volume.name.contains('/'));
+    let plain = plain.filter(|volume| !state.properties().is_retired(volume.id));
     let unguarded = plain.filter(|volume| volume.access == Access::Any && volume.libvirt_pool.is_empty());
     let unguarded = Vec::from_iter(unguarded.map(|volume| volume.name.clone()));
     if !unguarded.is_empty() {
@@ -56,6 +58,19 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
             message,
             format!("run xsan-cli policy set {policy} --replica-count 3"),
         );
+    }
+    let plain_schedules = state.catalog().backups.iter().filter(|schedule| !schedule.is_encrypted);
+    for plan in plain_schedules.filter_map(|schedule| schedule.plan.as_ref()) {
+        if plan.allow_unencrypted.is_none()
+            && let Some(source) = encrypted_source(state, plan)
+        {
+            add(
+                format!("backup schedule {}", plan.name),
+                format!("{source} is encrypted, and its points are not"),
+                "repeat its xsan-cli backup schedule create with --replace, and with --key-file or --allow-unencrypted"
+                    .to_owned(),
+            );
+        }
     }
     let prefixes = BTreeSet::from_iter(state.roster().tenant_prefixes());
     for (short, long) in prefixes.iter().flat_map(|short| prefixes.iter().map(move |long| (short, long))) {

@@ -68,6 +68,7 @@ impl ClusterState {
             let own = self.volumes.get(volume.id);
             own.follows_policy
                 && !own.own_replica_count
+                && !self.volumes.is_retired(volume.id)
                 && names.contains(&volume.policy)
                 && self.map.pools[&self.destination(volume)].replica_count == REPLICAS_SAFE - 1
         })
