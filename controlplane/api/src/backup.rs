@@ -4,6 +4,7 @@
 //! take part in it, and no node's private key has to leave its host.
 
 use xsan_common::host::random;
+use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
@@ -16,9 +17,6 @@ use super::error::ApiError;
 use crate::dispatch::handlers;
 use crate::observe::fan_out;
 
-/// Buckets take their ids from the map's version. One that was created after the backup must not pass its id on.
-const VERSIONS_SKIPPED: u64 = 1 << 24;
-
 handlers! {
     BackUpState => |node, r| make(node, r.follows).await;
 }
@@ -30,7 +28,7 @@ pub async fn make(context: &Context, follows: Option<bool>) -> Result<BackUpStat
     saved.doubt_moving_data();
     saved.renumber_exports();
     let (mut image, mut backup) = (saved.image(), StateBackup::default());
-    image.head.iter_mut().for_each(|head| head.map_version += VERSIONS_SKIPPED);
+    image.head.iter_mut().for_each(|head| head.map_version += ClusterState::VERSIONS_SKIPPED);
     image.nodes.iter_mut().for_each(|node| node.instance = random::number());
     if let Some(roster) = &mut image.roster {
         roster.next_authority = None;

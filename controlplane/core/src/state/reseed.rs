@@ -14,6 +14,9 @@ use xsan_formats::proto::{Inventory, LayerEnd};
 use super::{ClusterState, Touched};
 
 impl ClusterState {
+    /// Buckets take their ids from the map's version. One that was created after the backup must not pass its id on.
+    pub const VERSIONS_SKIPPED: u64 = 1 << 24;
+
     /// Refuses the blocks that may leave all their places before the saved state is used. Their old places keep no trace.
     ///
     /// These are the blocks of moving volumes, and of groups with enough new replicas to replace all old ones.
@@ -117,7 +120,8 @@ impl ClusterState {
                 })
             })
         };
-        let has_left = inventory.stores.iter().any(|store| store.last_departure > self.map.version.0);
+        let saved_at = self.map.version.0.saturating_sub(Self::VERSIONS_SKIPPED);
+        let has_left = inventory.stores.iter().any(|store| store.last_departure > saved_at);
         let change = layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups);
         change.or_else(|| has_left.then(|| "data has moved from them to other devices".to_owned()))
     }
@@ -168,7 +172,9 @@ mod tests {
 
     #[test]
     fn devices_that_are_newer_than_the_state_are_found() {
-        let (state, node) = (sample::state(4, 3), NodeId(1));
+        let (mut state, node) = (sample::state(4, 3), NodeId(1));
+        let last_departure = state.map.version.0;
+        state.map.version.0 += ClusterState::VERSIONS_SKIPPED;
         let volume = state.map().volumes.values().next().expect("the sample has one");
         let has_node = |group: &&Group| group.member(node).is_some();
         let group = state.map().groups.values().find(has_node).expect("the node has replicas");
@@ -179,12 +185,7 @@ mod tests {
                 state.map().groups.values().find_map(|group| group.member(node)).expect("a replica").store.0;
             let epochs = [(group.id.0, group.epoch.0 + later)].into();
             Inventory {
-                stores: vec![StoreInventory {
-                    store,
-                    epochs,
-                    layers: vec![layer],
-                    last_departure: state.map().version.0,
-                }],
+                stores: vec![StoreInventory { store, epochs, layers: vec![layer], last_departure }],
                 ..Inventory::default()
             }
         };
