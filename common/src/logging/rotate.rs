@@ -35,12 +35,8 @@ impl RotatingFile {
         assert!(files_max > 0);
         let (file, bytes) = open(path)?;
         let older = (1..files_max).filter_map(|number| File::open(numbered(path, number)).ok());
-        if let Some(error) = older
-            .map(|older| make_private(&older))
-            .chain([make_private(&file)])
-            .filter_map(Result::err)
-            .last()
-        {
+        let results = Vec::from_iter(older.map(|older| make_private(&older)).chain([make_private(&file)]));
+        if let Some(error) = results.into_iter().find_map(Result::err) {
             crate::logging::output::note(format_args!(
                 "warning: other users can read the log {}: {error}",
                 path.display()

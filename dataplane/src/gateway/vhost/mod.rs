@@ -89,6 +89,9 @@ pub struct Options {
 /// The vhost-user-blk server of one shard.
 pub struct Gateway<V: Volumes>(Rc<Inner<V>>);
 
+/// The flag that closes the sockets of a volume, and their paths.
+type Served = (Rc<Stop>, Vec<PathBuf>);
+
 struct Inner<V: Volumes> {
     volumes: V,
     options: Options,
@@ -96,8 +99,7 @@ struct Inner<V: Volumes> {
     share: Rc<Share>,
     shards: Shards<V>,
     shard: usize,
-    /// Sockets that are served, with their paths. Setting the flag closes one.
-    sockets: RefCell<BTreeMap<VolumeId, (Rc<Stop>, Vec<PathBuf>)>>,
+    sockets: RefCell<BTreeMap<VolumeId, Served>>,
     /// Sockets of an earlier process whose volumes are not in a map yet.
     found: RefCell<Vec<SocketName>>,
     devices: RefCell<Vec<Rc<Device<V>>>>,

@@ -1,6 +1,7 @@
 //! The commands that neither a history nor the mirror's operator draws: NVMe, guests, users, keys, scrubs, settings and recoveries.
 
 use xsan_control_core::state::command::{Command, KeeperChange};
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
 use xsan_protocol::proto::change_roster::Change;
 use xsan_protocol::proto::command::*;
@@ -104,6 +105,7 @@ fn of_nvme(own: &mut History) -> Option<Command> {
             host: host.name,
             read_only: own.coin(),
             uuid: vec![1; 16],
+            migrates: own.state.feature_level() >= FeatureLevel::SAFE_DEFAULTS && own.coin(),
         }),
         2..5 => Command::UnexportVolume(UnexportVolume { volume: own.pick(&host.volumes)?, host: host.name }),
         5 => {

@@ -48,7 +48,15 @@ pub fn fill(state: &mut ClusterState) {
 pub fn commands(state: &ClusterState) -> Vec<Command> {
     let (bucket, store) = (state.catalog().buckets[0].id, state.catalog().buckets[0].store);
     let home = state.catalog().file_system("home").expect("`fill` has added it").id;
-    let client = proto::VolumeClient { node: 1, token: 1, owner: "web".into(), pid: 7, run: 8, standing: 0 };
+    let client = proto::VolumeClient {
+        node: 1,
+        token: 1,
+        owner: "web".into(),
+        pid: 7,
+        run: 8,
+        standing: 0,
+        writer: 0,
+    };
     let snapshots =
         Some(proto::SnapshotRules { rules: vec![proto::SnapshotRule { every_ms: 3_600_000, keep: 2 }] });
     let hourly = proto::PolicyChange { name: "default".into(), snapshots, ..Default::default() };

@@ -46,6 +46,7 @@ impl World {
                 host: name,
                 read_only: false,
                 uuid: vec![0; 16],
+                migrates: false,
             }),
             (Some(known), _) if known.active.is_some() && !replaces => return,
             (Some(known), _) => {

@@ -27,6 +27,7 @@ fn export(host: &str) -> Command {
         host: host.into(),
         read_only: false,
         uuid: vec![1; UUID_BYTES],
+        migrates: false,
     })
 }
 

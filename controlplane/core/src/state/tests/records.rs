@@ -61,7 +61,15 @@ fn commands_and_replies_survive_their_encoding() {
     };
     let group = any_group(&state);
     let scrub = proto::ScrubWish { deep: true, unix_ms: 6 };
-    let client = proto::VolumeClient { node: 1, token: 1, owner: "web".into(), pid: 7, run: 8, standing: 0 };
+    let client = proto::VolumeClient {
+        node: 1,
+        token: 1,
+        owner: "web".into(),
+        pid: 7,
+        run: 8,
+        standing: 0,
+        writer: 0,
+    };
     let snapshots =
         Some(proto::SnapshotRules { rules: vec![proto::SnapshotRule { every_ms: 3_600_000, keep: 2 }] });
     let hourly = proto::PolicyChange { name: "default".into(), snapshots, ..Default::default() };

@@ -236,7 +236,7 @@ fn nvme_hosts_without_enough_paths_and_closed_ports_are_reported() {
     let mut state = state(3, 3);
     let host = Some(proto::NvmeHost { name: "web".into(), nqn: "nqn.web".into(), ..Default::default() });
     state.apply(&Command::AddNvmeHost(AddNvmeHost { host, replaces: false, subsystem: "nqn.s".into() }));
-    let export = ExportVolume { volume: 1, host: "web".into(), read_only: false, uuid: vec![1; 16] };
+    let export = ExportVolume { volume: 1, host: "web".into(), uuid: vec![1; 16], ..Default::default() };
     state.apply(&Command::ExportVolume(export));
     let mut troubled = answers(3, &[]);
     let data = troubled.get_mut(&NodeId(2)).and_then(|answer| answer.status.data.as_mut()).expect("it runs");
