@@ -65,7 +65,7 @@ function buttons({ name: node, maintenance, leaving }) {
       done: `Node ${node} is ${maintenance ? 'no longer ' : ''}in maintenance.`,
     })),
     button('remove_node', [leaving ? 'Cancel removal' : 'Remove', node], () => ({
-      title: leaving ? `Cancel the removal of ${node}?` : `Remove node ${node}?`,
+      title: leaving ? `Cancel the removal of ${node}?` : `Remove and erase node ${node}?`,
       given: { node, cancel: leaving },
       command: () => ['node', 'remove', node, ...(leaving ? ['--cancel'] : [])],
       isDangerous: !leaving,
