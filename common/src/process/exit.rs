@@ -65,14 +65,14 @@ pub const START_ERRORS: &[(Code, Restart, &str)] = &[
     (Code::RecoveryRefused, Restart::Never, "another node has a newer state"),
     (Code::StoreNotFormatted, Restart::Never, "the device contains no store"),
     (Code::DeviceInUse, Restart::Never, "the device contains other data"),
-    (Code::StoreNotNamed, Restart::Never, "a format would erase a store that the command does not name"),
-    (Code::StoreDropped, Restart::Never, "the configuration drops a store with replicas"),
-    (Code::ErasureUnfinished, Restart::Never, "a device of a node that has left is missing or faulty"),
     (Code::DeviceTooSmall, Restart::Never, "the device is too small"),
     (Code::FormatUnsupported, Restart::Never, "a newer release wrote the data"),
     (Code::DeviceUnusable, Restart::Retry, "the device is missing, used by another process, or faulty"),
     (Code::KeyWrong, Restart::Never, "no key of the node opens its stores"),
     (Code::KeyUnavailable, Restart::Retry, "the key command fails, for example because its server is down"),
+    (Code::StoreNotNamed, Restart::Never, "a format would erase a store that the command does not name"),
+    (Code::StoreDropped, Restart::Never, "the configuration drops a store with replicas"),
+    (Code::ErasureUnfinished, Restart::Never, "a device of a node that has left is missing or faulty"),
 ];
 
 /// Returns whether a restart may help a process that ended with `code`.
