@@ -140,12 +140,11 @@ impl Upgrade {
         let status = self.cluster.cli_json(&["cluster", "upgrade", "status"])?;
         let (level, next) = (&status["feature_level"], &status["feature_level_next"]);
         ensure!(level == next && *level != 1, "the upgrade is not finished: {status}");
+        // The volume keeps the access `any` until the next step makes it shared.
+        self.cluster.wait_finding("DEFAULTS_OUTDATED", VOLUME, true)?;
         self.use_new_features()?;
         let findings = self.health_codes()?;
-        ensure!(
-            findings == ["CLUSTER_OPEN", "DEFAULTS_OUTDATED"],
-            "health reports findings after the upgrade: {findings:?}"
-        );
+        ensure!(findings == ["CLUSTER_OPEN"], "health reports findings after the upgrade: {findings:?}");
         self.say(format!("the upgrade is finished: feature level {level}"));
         self.earlier_release_is_refused(2)?;
         self.restart(0, Release::New)?;

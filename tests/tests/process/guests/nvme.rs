@@ -14,7 +14,7 @@ const STALL_SECONDS_MAX: f64 = 10.0;
 #[test]
 fn ext4_and_fio_outlast_kills_pauses_a_restart_and_growth() {
     let (mut cluster, mut guest, connect) = start();
-    guest.run(&format!("{connect} -g -G")).unwrap();
+    guest.run(&connect).unwrap();
     guest.begin_load().unwrap();
     for fault in [Part::Data, Part::All]
         .into_iter()

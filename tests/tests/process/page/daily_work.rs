@@ -87,7 +87,11 @@ fn make_tenant(browser: &Browser, cluster: &Cluster) {
     visit(browser, &["Access"]);
     prepare(browser, "Set quota", &[("Prefix", "web-"), ("Sizes of the volumes", "1GiB")]);
     confirm(browser, "The quota is set");
+    // The clone web-1 is older than its tenant.
     prepare(browser, "Create user", &[("Name", "web"), ("Prefix", "web-")]);
+    browser.wait_text(DIALOG, "would be refused").unwrap();
+    browser.fill("Give it the existing names", " ").unwrap();
+    browser.wait_text(DIALOG, "would be accepted").unwrap();
     confirm(browser, "The user is created");
     browser.click("Save web.xsan").unwrap();
     fs::write(cluster.credentials_file("web"), browser.downloaded("web.xsan").unwrap()).unwrap();
