@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use xsan_client::{ControlClient, FileSystem, ObjectClient, Options, PutFileOptions};
+use xsan_client::{ControlClient, Credentials, FileSystem, ObjectClient, Options, PutFileOptions};
 use xsan_protocol::proto::{FileInfo, FileTime, NewFile};
 
 const NAME: &str = "backups";
@@ -92,8 +92,11 @@ async fn main() -> Result<()> {
     let [_, address, source, name] = &Vec::from_iter(std::env::args())[..] else {
         return Err("give the address of a node, a directory, and a name for this run".into());
     };
-    let sent =
-        run(&ControlClient::new(vec![address.parse()?], Options::default()), source.as_ref(), name).await?;
+    let mut control = ControlClient::new(vec![address.parse()?], Options::default());
+    if let Some(file) = std::env::var_os("XSAN_CREDENTIALS") {
+        control = control.with_credentials(&Credentials::read(file.as_ref())?);
+    }
+    let sent = run(&control, source.as_ref(), name).await?;
     println!("{sent} files were sent; restore with: xsan-cli file get -r {NAME}@{name}:/ DIRECTORY");
     Ok(())
 }

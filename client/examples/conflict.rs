@@ -7,12 +7,17 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use xsan_client::{Address, Bucket, ControlClient, GetOptions, ObjectClient, Options, PutOptions};
+use xsan_client::{
+    Address, Bucket, ControlClient, Credentials, GetOptions, ObjectClient, Options, PutOptions,
+};
 use xsan_protocol::proto::{Conflicts, CreateBucketRequest};
 
 /// Leaves the cluster as it was.
 pub async fn run(addresses: Vec<Address>) -> Result<(), Box<dyn Error>> {
-    let control = ControlClient::new(addresses, Options::default());
+    let mut control = ControlClient::new(addresses, Options::default());
+    if let Some(file) = std::env::var_os("XSAN_CREDENTIALS") {
+        control = control.with_credentials(&Credentials::read(file.as_ref())?);
+    }
     let conflicts = Conflicts::Vector.into();
     control
         .create_bucket(CreateBucketRequest { name: "example-carts".into(), conflicts, ..Default::default() })

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncWriteExt, duplex};
 use xsan_client::{
-    Address, ControlClient, GetOptions, ObjectClient, OpenVolume, Options, PutFileOptions, PutOptions,
+    Address, ControlClient, Credentials, GetOptions, ObjectClient, OpenVolume, Options, PutFileOptions,
+    PutOptions,
 };
 use xsan_protocol::proto::{CreateBucketRequest, CreateVolumeRequest};
 
@@ -21,8 +22,11 @@ pub async fn run(
     stop_node: impl FnOnce(),
 ) -> Result<(), Box<dyn Error>> {
     // The call that meets the failure also waits for an election and a takeover.
-    let control =
+    let mut control =
         ControlClient::new(addresses, Options { deadline: Duration::from_secs(60), ..Options::default() });
+    if let Some(file) = std::env::var_os("XSAN_CREDENTIALS") {
+        control = control.with_credentials(&Credentials::read(file.as_ref())?);
+    }
     control.create_bucket(CreateBucketRequest { name: name.into(), ..Default::default() }).await?;
     control
         .create_volume(CreateVolumeRequest { name: name.into(), size_bytes: 1 << 20, ..Default::default() })

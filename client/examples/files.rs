@@ -5,14 +5,17 @@
 use std::error::Error;
 use std::io::Cursor;
 
-use xsan_client::{Address, ControlClient, FileChange, ObjectClient, Options, PutFileOptions};
+use xsan_client::{Address, ControlClient, Credentials, FileChange, ObjectClient, Options, PutFileOptions};
 use xsan_protocol::error::Code;
 use xsan_protocol::files::escape;
 use xsan_protocol::proto::NewFile;
 
 /// Leaves the cluster as it was.
 pub async fn run(addresses: Vec<Address>) -> Result<(), Box<dyn Error>> {
-    let control = ControlClient::new(addresses, Options::default());
+    let mut control = ControlClient::new(addresses, Options::default());
+    if let Some(file) = std::env::var_os("XSAN_CREDENTIALS") {
+        control = control.with_credentials(&Credentials::read(file.as_ref())?);
+    }
     control.create_file_system("example", "").await?;
     let files = ObjectClient::new(&control).file_system("example");
 

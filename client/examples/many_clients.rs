@@ -5,7 +5,9 @@
 use std::error::Error;
 
 use tokio::task::JoinSet;
-use xsan_client::{Address, ControlClient, FileSystem, ObjectClient, ObjectError, Options, PutFileOptions};
+use xsan_client::{
+    Address, ControlClient, Credentials, FileSystem, ObjectClient, ObjectError, Options, PutFileOptions,
+};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::NewFile;
 
@@ -29,12 +31,18 @@ async fn work(files: FileSystem, client: usize) -> Result<usize, ObjectError> {
 
 /// Leaves the cluster as it was.
 pub async fn run(addresses: Vec<Address>) -> Result<(), Box<dyn Error>> {
+    let credentials =
+        std::env::var_os("XSAN_CREDENTIALS").map(|file| Credentials::read(file.as_ref())).transpose()?;
     // Each client prefers another node. One handle would also do: it takes any number of calls at a time.
     let connect = |client: usize| {
         let mut addresses = addresses.clone();
         let first = client % addresses.len();
         addresses.rotate_left(first);
-        ControlClient::new(addresses, Options::default())
+        let control = ControlClient::new(addresses, Options::default());
+        match &credentials {
+            Some(credentials) => control.with_credentials(credentials),
+            None => control,
+        }
     };
     let open = |client| ObjectClient::new(&connect(client)).file_system(NAME);
     connect(0).create_file_system(NAME, "").await?;

@@ -6,13 +6,17 @@ use std::error::Error;
 use std::io::Cursor;
 
 use xsan_client::{
-    Address, ControlClient, GetOptions, ObjectClient, OpenVolume, Options, PutOptions, once_closed,
+    Address, ControlClient, Credentials, GetOptions, ObjectClient, OpenVolume, Options, PutOptions,
+    once_closed,
 };
 use xsan_protocol::proto::{CreateBucketRequest, CreateVolumeRequest};
 
 /// Leaves the cluster as it was.
 pub async fn run(addresses: Vec<Address>) -> Result<(), Box<dyn Error>> {
-    let control = ControlClient::new(addresses, Options::default());
+    let mut control = ControlClient::new(addresses, Options::default());
+    if let Some(file) = std::env::var_os("XSAN_CREDENTIALS") {
+        control = control.with_credentials(&Credentials::read(file.as_ref())?);
+    }
     objects(&control).await?;
     keys(&control).await?;
     volume(&control).await
@@ -56,7 +60,7 @@ async fn objects(control: &ControlClient) -> Result<(), Box<dyn Error>> {
 async fn keys(control: &ControlClient) -> Result<(), Box<dyn Error>> {
     let key = control.create_key("example", &["example*".into()]).await?;
     for gateway in control.list_gateways().await? {
-        println!("S3 clients can use {} at http://{}", key.access_key, gateway.s3_address);
+        println!("S3 clients can use {} at {}", key.access_key, gateway.s3_address);
     }
     assert!(control.list_keys().await?.iter().any(|listed| listed.access_key == key.access_key));
     Ok(control.delete_key("example").await?)
