@@ -146,7 +146,8 @@ impl DeviceSet {
             Err(suspects) if !suspects.is_empty() => {
                 return refused(&suspects[0], Code::StoreMissing, format!("still has store {id}; erase it"));
             }
-            Err(_) if matches!(seen, Seen::Absent | Seen::Unreadable(_)) && !self.is_own_file(last) => {
+            // Another disk may have got the name of a missing one.
+            Err(_) if seen != Seen::Blank && !self.is_own_file(last) => {
                 return refused(last, Code::StoreMissing, seen.describe());
             }
             Err(_) => {
