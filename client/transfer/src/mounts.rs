@@ -83,7 +83,12 @@ fn declared() -> Result<Vec<(PathBuf, PathBuf)>, MountError> {
 
 fn in_fstab(text: &str) -> impl Iterator<Item = PathBuf> {
     let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    lines.filter_map(|line| line.split_whitespace().nth(1)).map(of_table).filter(|point| point.is_absolute())
+    let pairs = lines.filter_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
+        [source, point, ..] => Some((of_table(source), of_table(point))),
+        _ => None,
+    });
+    // A directory that is bound to itself needs no disk.
+    pairs.filter(|(source, point)| point.is_absolute() && source != point).map(|(_, point)| point)
 }
 
 /// systemd demands that the name of a mount unit is its mount point. The file itself may have a password, and mode 600.
@@ -122,11 +127,15 @@ fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
         device: &'a str,
         root: PathBuf,
         point: PathBuf,
+        /// A subvolume of btrfs may be mounted at the place that it has in its parent.
+        is_subvolume: bool,
     }
     let mounts =
         Vec::from_iter(mountinfo.lines().filter_map(|line| match Vec::from_iter(line.split(' '))[..] {
-            [id, parent, device, root, point, ..] => {
-                Some(Mount { id, parent, device, root: of_table(root), point: of_table(point) })
+            [id, parent, device, root, point, .., options] => {
+                let is_subvolume =
+                    options.split(',').any(|option| option.strip_prefix("subvol=") == Some(root));
+                Some(Mount { id, parent, device, root: of_table(root), point: of_table(point), is_subvolume })
             }
             _ => None,
         }));
@@ -140,7 +149,11 @@ fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
                     .is_ok_and(|rest| parent.root.join(rest) == mount.root)
         })
     };
-    mounts.iter().filter(|mount| !is_bound_to_itself(mount)).map(|mount| mount.point.clone()).collect()
+    mounts
+        .iter()
+        .filter(|mount| mount.is_subvolume || !is_bound_to_itself(mount))
+        .map(|mount| mount.point.clone())
+        .collect()
 }
 
 #[cfg(test)]
@@ -149,7 +162,8 @@ mod tests {
 
     #[test]
     fn fstab_and_units_name_their_mount_points() {
-        let fstab = " # /dev/a /old ext4\nUUID=1\t/mnt/my\\040disk/ ext4 noauto 0 0\n/dev/b none swap sw\n\n";
+        let fstab = " # /dev/a /old ext4\nUUID=1\t/mnt/my\\040disk/ ext4 noauto 0 0\n/dev/b none swap sw\n\n\
+            /srv /srv/ none bind,nodev\n";
         assert!(in_fstab(fstab).eq([Path::new("/mnt/my disk")]));
         assert_eq!(of_unit("mnt-usb\\x2d1.mount"), Some("/mnt/usb-1".into()));
         assert_eq!(of_unit("mnt.service"), None);
@@ -160,7 +174,8 @@ mod tests {
         let table = "1 1 8:1 / / rw - ext4 /dev/sda1 rw\n\
             2 1 8:1 /mnt/bare /mnt/bare rw - ext4 /dev/sda1 rw\n\
             3 1 8:1 /srv/other /mnt/bound rw - ext4 /dev/sda1 rw\n\
-            4 1 8:17 / /mnt/disk rw - ext4 /dev/sdb1 rw\n";
-        assert_eq!(mount_points(table), ["/", "/mnt/bound", "/mnt/disk"].map(PathBuf::from));
+            4 1 8:17 / /mnt/disk rw - ext4 /dev/sdb1 rw\n\
+            5 1 8:1 /srv /srv rw - btrfs /dev/sda1 rw,subvolid=7,subvol=/srv\n";
+        assert_eq!(mount_points(table), ["/", "/mnt/bound", "/mnt/disk", "/srv"].map(PathBuf::from));
     }
 }
