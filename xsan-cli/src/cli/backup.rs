@@ -26,7 +26,7 @@ pub enum BackupCommand {
         xsan-cli backup create --pool xsan-pool --repository /mnt/backups --keep-daily 7 --keep-monthly 12\n  \
         xsan-cli backup create --guests web-7,db-1 --repository /mnt/backups\n  \
         xsan-cli backup create home: photos/ --repository /mnt/backups\n  \
-        xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000\n\n\
+        xsan-cli backup create db-data db-log --repository s3://backups/lab --endpoint https://10.0.1.1:9000 --new-repository\n\n\
         All named volumes are saved at one point in time, and each file system at one of its own.\n\
         A file of a pool is saved with its backing files and overlays. A bucket is saved key by key.\n\
         Each volume and file system keeps one snapshot, for its next backup.\n\

@@ -29,7 +29,7 @@ const LATE_MARGIN: Duration = Duration::from_secs(600);
 pub enum ScheduleCommand {
     /// Let the cluster make a backup now, and then in each period. It stores the keys of S3 and the passphrase
     #[command(
-        after_help = "Examples:\n  xsan-cli backup schedule create nightly vm-1 home: --repository s3://backups/lab --endpoint https://10.0.1.1:9000 --at 02:00 --keep 30\n  \
+        after_help = "Examples:\n  xsan-cli backup schedule create nightly vm-1 home: --repository s3://backups/lab --endpoint https://10.0.1.1:9000 --new-repository --at 02:00 --keep 30\n  \
         xsan-cli backup schedule create guests --guests all --repository /mnt/backups --new-repository --node node-001 --keep 14\n  \
         xsan-cli backup schedule create hourly db-data db-log --repository /mnt/backups --node node-001 --every 1h --key-file key"
     )]
