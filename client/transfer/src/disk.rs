@@ -1,14 +1,15 @@
 //! Snapshots and clones of whole disks: an overlay in a pool takes its backing files along.
 //!
 //! Only the header in a snapshot names the backing file of that moment for certain. The snapshots of one request have
-//! the same time, and that finds those of the backing files. The cluster refuses the clone of an overlay alone.
+//! the same time, and that finds those of the backing files. An earlier one serves if its file is unchanged.
+//! The cluster refuses the clone of an overlay alone.
 //!
 //! Invariants
 //! - A clone has its name only once its header names its own backing file.
 //! - A guest can write any header to a raw disk. So only a known overlay leads into another pool.
 
 use xsan_client::overlay::{HEAD_BYTES, Need, NoRoom, find_in_pools, may_be_image, need_of, rebased};
-use xsan_client::{ControlClient, OpenVolume, once_closed};
+use xsan_client::{ChangedExtents, ControlClient, OpenVolume, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::grpc::Boxed;
 use xsan_protocol::proto::{ListSnapshotsRequest, SnapshotStatus, Volume};
@@ -50,7 +51,12 @@ fn volume_of(snapshot: &str) -> &str {
 }
 
 async fn snapshots_of(client: &ControlClient, volume: &str) -> Result<Vec<Volume>, TransferError> {
-    let request = ListSnapshotsRequest { volume: volume.to_owned(), skips_sizes: true, ..Default::default() };
+    let request = ListSnapshotsRequest {
+        volume: volume.to_owned(),
+        skips_sizes: true,
+        or_deleted: true,
+        ..Default::default()
+    };
     let all = client.find_snapshots(request).await.about("volume", volume)?;
     Ok(all.into_iter().filter_map(|status| status.snapshot).collect())
 }
@@ -77,9 +83,10 @@ async fn base_of(client: &ControlClient, snapshot: &str) -> Result<Option<String
         && let Some(base) =
             find_in_pools(file, path).await.filter(|base| is_known || pool_of(base) == pool_of(file))
     {
-        match client.get_volume(&base).await {
+        // The scheduled snapshots of a deleted file count too.
+        match snapshots_of(client, &base).await {
             Err(error) if error.code() == Code::VolumeNotFound => {}
-            found => return found.about("volume", &base).map(|_| Some(base)),
+            found => return found.map(|_| Some(base)),
         }
     }
     Err(incomplete(snapshot, format!("{} is not in its pool; move it there", need.describe())))
@@ -174,8 +181,14 @@ async fn chain_of(client: &ControlClient, snapshot: &str) -> Result<Vec<String>,
     let top = snapshots_of(client, volume_of(snapshot)).await?.into_iter().find(|one| one.name == snapshot);
     let (moment, mut chain) = (top.map(|top| top.created_unix_ms), vec![snapshot.to_owned()]);
     while let Some(base) = base_of(client, &chain[chain.len() - 1]).await? {
-        let fitting =
-            snapshots_of(client, &base).await?.into_iter().find(|one| Some(one.created_unix_ms) == moment);
+        let earlier =
+            snapshots_of(client, &base).await?.into_iter().filter(|one| Some(one.created_unix_ms) <= moment);
+        let mut fitting = earlier.max_by_key(|one| one.created_unix_ms);
+        if let Some(older) = fitting.as_ref().filter(|one| Some(one.created_unix_ms) != moment)
+            && !is_unchanged(client, older).await?
+        {
+            fitting = None;
+        }
         match fitting {
             Some(below) if chain.contains(&below.name) => {
                 return Err(incomplete(snapshot, format!("its backing files form a loop at {base}")));
@@ -190,6 +203,15 @@ async fn chain_of(client: &ControlClient, snapshot: &str) -> Result<Vec<String>,
         }
     }
     Ok(chain)
+}
+
+/// Whether the volume of a snapshot still has its content. So it also had that content at any later moment.
+async fn is_unchanged(client: &ControlClient, snapshot: &Volume) -> Result<bool, TransferError> {
+    let file = OpenVolume::open_since(client, volume_of(&snapshot.name), Some(&snapshot.name)).await?;
+    let first = ChangedExtents::new(&file, 0..file.size_bytes()).next().await;
+    let has_its_size = file.size_bytes() == snapshot.size_bytes;
+    file.close().await;
+    Ok(first?.is_none() && has_its_size)
 }
 
 /// `made` gets the volumes that exist beside the result.

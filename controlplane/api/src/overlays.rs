@@ -121,8 +121,9 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
         let Some(base) = file.and_then(|file| state.map().volume_named(&file)) else {
             return refuse(format!("it is an overlay, and {} is in no pool", need.describe()), ALONE);
         };
-        let Some(then) = state.snapshots_of(base.id).find(|one| one.created_unix_ms == top.created_unix_ms)
-        else {
+        // An earlier snapshot counts too, because the file must not have changed since.
+        let earlier = state.snapshots_of(base.id).filter(|one| one.created_unix_ms <= top.created_unix_ms);
+        let Some(then) = earlier.max_by_key(|one| one.created_unix_ms) else {
             return refuse(
                 format!("its backing file {} has no snapshot of the same moment", base.name),
                 ALONE,
@@ -131,6 +132,13 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
         if chain.iter().any(|one| one.id == then.id) {
             return refuse(format!("its backing files form a loop at {}", base.name), ALONE);
         } else if base.size_bytes != then.size_bytes || !is_unchanged(context, &base.name, &then.name).await {
+            if then.created_unix_ms != top.created_unix_ms {
+                let problem = format!(
+                    "its backing file {} has no snapshot of the same moment, and has changed",
+                    base.name
+                );
+                return refuse(problem, ALONE);
+            }
             let remedy = format!(
                 "first run xsan-cli snapshot rollback {}, unless another overlay needs that file as it is; \
                  else make a new disk with xsan-cli volume clone",

@@ -335,6 +335,13 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     let refusal = cluster.cli(&["snapshot", "create", "images/outside@s"]).unwrap();
     refusal.refused_with(&[Code::DiskIncomplete], &[&out, "--alone"]).unwrap();
     assert_eq!(snapshot_count(), 8);
+
+    // A schedule takes a shared template before its overlays. That snapshot serves while the template is unchanged.
+    let later = "xsan-cli snapshot create images/third@later --alone; xsan-cli snapshot rollback images/third@later --yes
+        xsan-cli volume clone images/third@later images/fifth; rm out.raw
+        xsan-cli volume export images/fifth out.raw --content-format qcow2 --allow-external-files";
+    shell(&cluster, later).succeeded().unwrap();
+    assert!(fs::read(&out).unwrap() == expected, "the clone on an earlier snapshot differs");
 }
 
 /// `--overwrite` erased the volume first, so a failure left neither the old data nor the new.
