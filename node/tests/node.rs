@@ -246,7 +246,7 @@ impl Service<http::Request<Body>> for Control {
 #[test]
 fn the_ready_line_appears_when_the_node_serves() {
     let host = Host::new("127.0.79.6", OBEDIENT, EARLIER);
-    let mut node = Running(run(|| host.init().stdout(Stdio::piped()).spawn()));
+    let mut node = Running(run(|| host.init().arg("--open").stdout(Stdio::piped()).spawn()));
     host.pids();
     assert!(!NodeConfig::load(&host.path("data")).expect("the node has saved its configuration").established);
 

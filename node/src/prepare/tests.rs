@@ -135,7 +135,7 @@ fn a_data_directory_accepts_only_one_new_node() {
     let secure = [format!("{INIT} --secure"), format!("{join} --token-file /no/such/file")];
     for options in &secure {
         let error = host.plan(options).err().expect("the cluster is open");
-        assert!(error.to_string().contains("was founded without --secure"), "{error}");
+        assert!(error.to_string().contains("its cluster is open"), "{error}");
     }
     fs::create_dir(Directory::of(&host.data_dir()).path()).expect("a directory");
     assert!(secure.iter().all(|options| host.plan(options).is_ok()), "a member needs no token");
@@ -370,7 +370,7 @@ async fn member(answer: Answer) -> (SocketAddr, Arc<Mutex<Vec<JoinRequest>>>) {
 fn join_plan(host: &Host, ip: &str, address: SocketAddr) -> Plan {
     let file = host.file("node.conf", SMALL);
     let options = format!(
-        "--join-cluster --cluster-id c --node-id n2 --bind-ip {ip} --failure-domain r2 \
+        "--join-cluster --open --cluster-id c --node-id n2 --bind-ip {ip} --failure-domain r2 \
          --join-address {address} --config {}",
         file.display()
     );

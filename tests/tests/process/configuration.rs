@@ -51,7 +51,7 @@ impl Configured {
         fs::write(place("node.conf"), text.replace(r#""network""#, &ports)).unwrap();
 
         let mut command = Command::new(program("xsan-node"));
-        command.arg("--init-cluster").arg("--config").arg(place("node.conf")).stdout(Stdio::null());
+        command.args(["--init-cluster", "--open", "--config"]).arg(place("node.conf")).stdout(Stdio::null());
         let logs = ["node", "node-control", "node-data"].map(|name| place(&format!("log/{name}.log")));
         let running = Running::start(&mut command).unwrap();
         wait_for("node node-001 serves", &logs[..1]);

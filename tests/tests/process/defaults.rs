@@ -1,4 +1,4 @@
-//! The defaults of a cluster that nobody has configured. Each test has the story of a loss or leak with earlier ones.
+//! The defaults of a cluster without any configuration. Each test has the story of a loss or leak with earlier ones.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -45,7 +45,7 @@ fn volumes_and_buckets_get_three_replicas_and_grow_to_them() {
     };
     for line in [
         "volume create early --size 32MiB",
-        "volume create typed --size 4MiB --replica-count 2",
+        "volume create typed --size 256MiB --replica-count 2",
         "bucket create photos",
     ] {
         cluster.run(line).unwrap();

@@ -185,6 +185,7 @@ fn a_volume_without_storage_does_not_stall_the_others_of_its_host() {
 #[test]
 fn a_host_sees_only_its_exports_and_they_protect_their_volumes() {
     let (cluster, host, id) = start(NodeOptions::small());
+    cluster.run("volume set vm --access shared").unwrap();
     let data = cluster.fill(0, "vm", PAGE, 1).unwrap();
     cluster.run("snapshot create vm@monday").unwrap();
     for change in [
