@@ -6,6 +6,7 @@ use std::sync::Arc;
 pub use xsan_control_core::sample::*;
 use xsan_control_core::state::ClusterState;
 use xsan_protocol::ids::NodeId;
+use xsan_protocol::map::Access;
 use xsan_protocol::proto;
 
 use super::survey::{Answer, Survey};
@@ -49,13 +50,26 @@ pub fn roster() -> proto::Roster {
     proto::Roster { version: 1, stage: proto::Stage::Secure.into(), authority, ..Default::default() }
 }
 
-/// A survey of the cluster, after it was made secure.
+/// A survey of the cluster, after it was made secure and its volumes got the default access.
 pub fn survey(state: &ClusterState, answers: HashMap<NodeId, Answer>) -> Survey {
     survey_with(state, roster(), answers)
 }
 
 pub fn survey_with(state: &ClusterState, roster: proto::Roster, answers: HashMap<NodeId, Answer>) -> Survey {
     let mut image = state.image();
+    for volume in image.volumes.iter_mut().filter_map(|record| record.volume.as_mut()) {
+        if volume.access == Access::Any.to_message() {
+            volume.access = Access::OneWriter.to_message();
+        }
+    }
+    survey_of_image(image, roster, answers)
+}
+
+pub fn survey_of_image(
+    mut image: proto::StateImage,
+    roster: proto::Roster,
+    answers: HashMap<NodeId, Answer>,
+) -> Survey {
     image.roster = Some(roster);
     let state = ClusterState::from_image(image).expect("only the roster is new");
     Survey::new(Arc::new(state), answers, NodeId(1), 1, NOW_UNIX_MS)

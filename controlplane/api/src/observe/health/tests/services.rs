@@ -26,8 +26,13 @@ fn two_nodes_that_write_to_one_volume_are_reported() {
         }
         answers
     };
-    assert_eq!(found(&state, written(&[2])), []);
-    assert_eq!(found(&state, written(&[1, 2])), pairs(&[("SEVERAL_WRITERS", "volume vm")]));
+    let found = |state: &ClusterState, answers| {
+        let status = status::cluster(&sample::survey_of_image(state.image(), sample::roster(), answers));
+        Vec::from_iter(status.findings.into_iter().map(|finding| (finding.code, finding.object)))
+    };
+    let outdated = ("DEFAULTS_OUTDATED", "volumes");
+    assert_eq!(found(&state, written(&[2])), pairs(&[outdated]));
+    assert_eq!(found(&state, written(&[1, 2])), pairs(&[("SEVERAL_WRITERS", "volume vm"), outdated]));
     state.apply(&Command::SetAccess(SetAccess { volume: 1, access: Access::Shared.to_message() }));
     assert_eq!(found(&state, written(&[1, 2])), []);
 }
@@ -354,6 +359,18 @@ fn mirrors_and_schedules_that_need_an_operator_are_reported() {
     let mut all = found(&ClusterState::from_image(image).expect("it refers to nothing"), answers(3, &[]));
     all.sort();
     assert_eq!(all, pairs(&["BACKUP_FAILED", "BACKUP_LATE"].map(|code| (code, "backup schedule nightly"))));
+}
+
+#[test]
+fn a_stopped_erasure_and_a_node_that_waits_are_reported() {
+    let mut answers = answers(3, &[]);
+    let status = &mut answers.get_mut(&NodeId(2)).expect("it answers").status;
+    let erasure =
+        |problem: &str| proto::Erasure { device: "/dev/b".into(), percent: 7, problem: problem.into() };
+    status.data.as_mut().expect("it runs").erasures = vec![erasure(""), erasure("/dev/b does not exist")];
+    status.applicants = vec!["n4".into()];
+    let wanted = [("DEVICE_NOT_ERASED", "node n2"), ("NODE_WAITS", "cluster")];
+    assert_eq!(found(&state(3, 3), answers), pairs(&wanted));
 }
 
 #[test]
