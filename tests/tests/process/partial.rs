@@ -142,7 +142,7 @@ fn small_changes_survive_snapshots_clones_failures_and_a_move(mut cluster: Clust
     all.remove("web");
     cluster.run("volume delete --yes web").unwrap();
     cluster.run("policy create two --replica-count 2").unwrap();
-    cluster.run("volume set vm --policy two").unwrap();
+    cluster.run("volume set vm --policy two --lower-protection").unwrap();
     until("the end of the move", RESYNC_DEADLINE, || {
         let moves = cluster.control().map()?.moves.len();
         Ok(if moves == 0 { Look::Done(()) } else { Look::NotYet(moves.to_string()) })

@@ -27,7 +27,7 @@ volume clone web-1@base copy --if-absent
 volume resize copy --size 16MiB
 bucket create web-photos --if-absent
 bucket set web-photos --quota 1GiB
-bucket set web-photos --private
+bucket set web-photos --allow-public
 bucket create site --if-absent
 bucket set site --public-read
 bucket set site --versioning on
@@ -154,6 +154,8 @@ fn the_second_run_of_a_script_changes_nothing_and_says_so() -> Result<()> {
     }
     ensure!(secrets()? == first, "a secret was replaced");
     check(&cluster, "webhook set other http://hook.invalid/", true)?;
+    check(&cluster, "bucket set web-photos --private", true)?;
+    check_unchanged(&cluster, "bucket set web-photos --private")?;
     check_unchanged(&cluster, "bucket set site --policy default")?;
     ensure!(check(&cluster, "volume resize copy --size +1M", true)?["size_bytes"] == 17 << 20);
     // The node lists the device under the path of its first addition.
