@@ -259,7 +259,10 @@ fn invalid_volumes_are_refused() {
     assert_eq!(refused(&mut state, with(|v| v.size_bytes = 0)), Code::InvalidArgument);
     assert_eq!(refused(&mut state, with(|v| v.size_bytes = 1000)), Code::InvalidArgument);
     assert_eq!(refused(&mut state, with(|v| v.name = "../etc".into())), Code::InvalidArgument);
-    assert_eq!(refused(&mut state, with(|v| v.replica_count = 0)), Code::InvalidArgument);
+    // From feature level 8 on, the cluster chooses a missing count.
+    let mut earlier = state.clone();
+    earlier.map.feature_level = FeatureLevel::WHOLE_COPIES;
+    assert_eq!(refused(&mut earlier, with(|v| v.replica_count = 0)), Code::InvalidArgument);
     assert_eq!(refused(&mut state, with(|v| v.replica_count = 4)), Code::TooFewNodes);
 
     state.apply(&new_volume("vm", 1));

@@ -133,9 +133,11 @@ fn a_minimum_of_the_policy_stays_below_a_volumes_own_maximum() {
 #[test]
 fn a_volume_with_an_unknown_policy_has_the_default_values_and_follows_none() {
     let mut state = cluster(3, |_| false);
-    let misspelt = NewVolume { policy: "gold".into(), ..crate::sample::new_volume("db", 2) };
-    assert!(matches!(state.apply(&Command::CreateVolume(misspelt.into())).0, Reply::Refused(_)));
-    state.map.feature_level = FeatureLevel::WHOLE_COPIES;
+    state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
+    let misspelt = NewVolume { policy: "gold".into(), ..sample::new_volume("db", 2) };
+    let refusal = apply(&mut state, Command::CreateVolume(misspelt.into())).expect_err("gold is unknown");
+    assert_eq!(refusal.0, Code::NotFound);
+    state.map.feature_level = FeatureLevel::POLICIES;
     let change = PolicyChange { name: DEFAULT.into(), limits: Some(iops(300)), ..PolicyChange::default() };
     apply(&mut state, Command::ChangePolicy(change)).expect("built-in policies can change");
     let unknown = create(&mut state, "unknown", "gold");
