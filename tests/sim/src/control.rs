@@ -18,7 +18,6 @@ use xsan_control_core::state::command::{
 };
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_INTERVAL, CONTROLLER_TICK, RaftTiming};
-use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{GroupId, Incarnation, MapVersion, NodeId, StoreId};
 use xsan_formats::map::{Durability, Member};
 use xsan_formats::proto::{self, PortKind};
@@ -143,7 +142,7 @@ impl World {
                 failure_domain: String::new(),
                 instance: u64::from(node.0),
                 founder: true,
-                feature_level: FeatureLevel::HIGHEST,
+                feature_level: self.plan.level,
             }
             .into(),
         ));

@@ -49,6 +49,8 @@ const BLOCKS_PER_DEVICE_FULL: u32 = 28;
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
+    /// The feature level of the cluster. A newer one may change the course of a seed.
+    pub level: FeatureLevel,
     pub nodes: usize,
     pub replica_count: u8,
     pub group_count: u16,
@@ -240,7 +242,7 @@ impl Plan {
         {
             FeatureLevel::FIFTH
         } else {
-            FeatureLevel::HIGHEST
+            self.level
         }
     }
 
@@ -398,6 +400,7 @@ impl Plan {
             weights.slow += 5;
         }
         let mut plan = Self {
+            level: FeatureLevel::HIGHEST,
             seed,
             nodes,
             replica_count: if random.chance(75) { 3 } else { 2 },

@@ -4,11 +4,17 @@
 
 use std::collections::BTreeSet;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::mutation::Mutation;
 use xsan_sim::{Plan, hunt, run};
 
 /// Seeds that are tried if the known one misses its bug. A rare bug may need a longer search.
 const SEEDS_MAX: usize = 300;
+
+/// The known seeds hold for this feature level. The next one adds a record to journals, which shifts every later event.
+fn plan(seed: u64) -> Plan {
+    Plan { level: FeatureLevel::WHOLE_COPIES, ..Plan::of(seed) }
+}
 
 /// Tries the seed `known` first, which saves minutes. If a change makes it miss a bug, enter the printed one.
 fn assert_found(mutations: &[Mutation], known: u64) {
@@ -16,14 +22,14 @@ fn assert_found(mutations: &[Mutation], known: u64) {
         Mutation::inject(Some(*mutation));
         // The families of seeds begin at whole millions.
         let first = (known - known % 1_000_000).max(1);
-        let others = (first..).filter(|seed| hunt::suits(*mutation, &Plan::of(*seed))).take(SEEDS_MAX);
-        let found = [known].into_iter().chain(others).find(|seed| run(&Plan::of(*seed)).is_err());
+        let others = (first..).filter(|seed| hunt::suits(*mutation, &plan(*seed))).take(SEEDS_MAX);
+        let found = [known].into_iter().chain(others).find(|seed| run(&plan(*seed)).is_err());
         Mutation::inject(None);
         println!("{mutation:?}: found by seed {found:?}");
         found.unwrap_or_else(|| panic!("{SEEDS_MAX} seeds did not find {mutation:?}"))
     };
     for seed in mutations.iter().map(find).collect::<BTreeSet<u64>>() {
-        let clean = run(&Plan::of(seed)).map(drop);
+        let clean = run(&plan(seed)).map(drop);
         assert!(clean.is_ok(), "seed {seed} also fails without a bug: {clean:?}");
     }
 }
