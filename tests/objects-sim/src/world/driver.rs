@@ -13,12 +13,16 @@ use xsan_meta_core::limits::TAKEOVER_WAIT;
 use xsan_meta_core::proto::{Reply, Request, Time, request};
 use xsan_meta_core::{Action, Ending, Fault, Now, Service};
 use xsan_protocol::feature::FeatureLevel;
-use xsan_protocol::proto::StoreKind;
+use xsan_protocol::proto::{Clocks, StoreKind};
 
 use super::metadata_volume::{Attachment, Snapshot};
 use super::{NODES, OBJECT_STORE, Step, Tag, World};
 use crate::Event;
 use crate::random::ms;
+
+/// The wall clock of each host begins between this time and `SKEW_MS_MAX` later.
+const START_UNIX_MS: u64 = 1_800_000_000_000;
+const SKEW_MS_MAX: u64 = 5000;
 
 /// An event for the service.
 pub enum Input {
@@ -79,7 +83,7 @@ async fn serve(world: &Rc<World>, appointment: u64, inputs: Inputs) -> Result<()
     let clock = Clock {
         began: world.began,
         boot: world.random.up_to(ms(1_000_000)),
-        unix_ms: 1_800_000_000_000 + world.random.below(5000),
+        unix_ms: START_UNIX_MS + world.random.below(SKEW_MS_MAX),
         gain_ppm: world.random.below(501),
     };
     end_step(&volume, false).await;
@@ -101,6 +105,9 @@ async fn serve(world: &Rc<World>, appointment: u64, inputs: Inputs) -> Result<()
     if world.settings.kind == StoreKind::Files {
         service.set_level(FeatureLevel::NAME_LEASES);
     }
+    let reached_unix_ms = START_UNIX_MS + world.began.elapsed().as_millis() as u64;
+    service
+        .on_clocks(clock.now(), Clocks { reached_unix_ms, unpassed_unix_ms: reached_unix_ms + SKEW_MS_MAX });
     let (world, serves_from) = (Rc::clone(world), clock.now().boot + TAKEOVER_WAIT);
     let driver = Driver { world, volume, inbox, clock, service, serves_from, received: Vec::new() };
     driver.check_records()?;
