@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The buckets and file systems of the samples have two replicas, as in earlier releases.
+const TWO_REPLICAS: (&str, &str) = ("DEFAULTS_OUTDATED", "policy default");
+
 #[test]
 fn two_nodes_that_write_to_one_volume_are_reported() {
     let mut state = state(3, 3);
@@ -113,7 +116,7 @@ fn a_store_without_a_service_and_a_node_without_a_gateway_are_reported() {
     let finding =
         proto::HostFinding { code: "GATEWAY_DOWN".into(), object: "xsan-meta".into(), ..Default::default() };
     answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
-    let expected = [("SERVICE_ABSENT", "object store default"), ("GATEWAY_DOWN", "xsan-meta")];
+    let expected = [("SERVICE_ABSENT", "object store default"), ("GATEWAY_DOWN", "xsan-meta"), TWO_REPLICAS];
     assert_eq!(found(&state, answers), pairs(&expected));
 }
 
@@ -144,7 +147,8 @@ fn a_store_that_has_lost_data_is_reported() {
     let mut image = state.image();
     image.catalog.as_mut().expect("it has a file system").stores[0].has_lost_data = true;
     let state = ClusterState::from_image(image).expect("a good image");
-    let expected = [("STORE_DATA_LOST", "file system home"), ("SERVICE_ABSENT", "file system home")];
+    let expected =
+        [("STORE_DATA_LOST", "file system home"), ("SERVICE_ABSENT", "file system home"), TWO_REPLICAS];
     let (mut found, mut expected) = (found(&state, answers(3, &[])), pairs(&expected));
     found.sort();
     expected.sort();
@@ -156,13 +160,13 @@ fn the_reason_for_an_absent_service_decides_the_remedy() {
     let (mut state, mut answers) = (state(3, 3), answers(3, &[]));
     state.apply(&sample::add_file_system("home", ""));
     let (code, object) = ("SERVICE_ABSENT", "file system home");
-    assert_eq!(found(&state, answers.clone()), pairs(&[(code, object)]));
+    assert_eq!(found(&state, answers.clone()), pairs(&[(code, object), TWO_REPLICAS]));
     let finding =
         proto::HostFinding { code: code.into(), object: object.into(), message: "full".into(), error: 202 };
     answers.get_mut(&NodeId(2)).expect("it answers").status.findings.push(finding);
     let status = status::cluster(&survey(&state, answers));
-    let found: Vec<_> =
-        status.findings.iter().map(|one| (one.message.as_str(), one.remedy.as_str())).collect();
+    let absent = status.findings.iter().filter(|one| one.code == code);
+    let found = Vec::from_iter(absent.map(|one| (one.message.as_str(), one.remedy.as_str())));
     assert_eq!(found, [("at n2: full", Code::StorageFull.remedy())]);
     assert_eq!((status.object_stores.len(), status.file_systems.len(), status.volume_count), (0, 1, 1));
 }
