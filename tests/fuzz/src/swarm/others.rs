@@ -1,5 +1,6 @@
 //! The commands that neither a history nor the mirror's operator draws: NVMe, guests, users, keys, scrubs, settings and recoveries.
 
+use xsan_control_core::sample;
 use xsan_control_core::state::command::{Command, KeeperChange};
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::ids::NodeId;
@@ -16,6 +17,7 @@ const LOG_END: proto::LogPosition = proto::LogPosition { term: 1, index: 9 };
 pub fn draw(own: &mut History, kind: u32) -> Option<Command> {
     match kind {
         0..2 => of_nvme(own),
+        2 if own.state.feature_level() >= FeatureLevel::SAFE_DEFAULTS && own.coin() => of_defaults(own),
         2 => of_user(own),
         3 => of_file(own),
         4 => of_node(own),
@@ -24,6 +26,15 @@ pub fn draw(own: &mut History, kind: u32) -> Option<Command> {
         7 => wrapped(own),
         _ => of_guest(own),
     }
+}
+
+fn of_defaults(own: &mut History) -> Option<Command> {
+    let ((node, _), volume) = (node(own)?, own.volume()?.id.0);
+    Some(match own.below(4) {
+        0 => Command::SetWrittenCount(SetWrittenCount { node, replica_count: own.below(4) }),
+        1 => Command::GrowVolume(GrowVolume { volume }),
+        _ => Command::RetireVolume(RetireVolume { volume, unix_ms: sample::NOW_UNIX_MS }),
+    })
 }
 
 fn of_guest(own: &mut History) -> Option<Command> {

@@ -253,7 +253,8 @@ impl Model {
             let old = &before.map().volumes[id].name;
             // A repeated import replaces its volume in one command. A mirror keeps a deleted file under another name.
             let new = map.volumes.get(id).or_else(|| map.volume_named(old))?;
-            (new.name == *old || !new.name.starts_with("deleted-")).then_some(new)
+            let is_deleted = new.name != *old && new.name.starts_with("deleted-");
+            (!is_deleted && !after.properties().is_retired(new.id)).then_some(new)
         });
         let (ids, names): (Vec<_>, Vec<_>) = present.map(|one| (one.id, one.name.clone())).unzip();
         self.scheduled[site] = ids;
