@@ -122,7 +122,7 @@ impl Reader {
                 return self.console.insert(console).text();
             }
             ["xsan-cli", "init", ..] => self.host(number)?.check(WRONG_INIT)?,
-            ["xsan-cli", "join", ..] => {
+            ["echo", "TOKEN", ..] => {
                 if number == 3 {
                     self.join_wrongly()?;
                 }

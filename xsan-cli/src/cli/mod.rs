@@ -115,7 +115,7 @@ pub enum Command {
     Init(setup::InitOptions),
     /// Add this host to a cluster, and start its service
     #[command(
-        after_help = "Examples:\n  xsan-cli join TOKEN --devices /dev/nvme1n1\n  xsan-cli join - --devices /dev/sdb --failure-domain rack-2\n\nIt needs root, runs doctor first, and writes /etc/xsan/node.conf unless that exists."
+        after_help = "Examples:\n  echo TOKEN | xsan-cli join - --devices /dev/nvme1n1\n  xsan-cli join - --devices /dev/sdb --failure-domain rack-2 < token\n\nIt needs root, runs doctor first, and writes /etc/xsan/node.conf unless that exists."
     )]
     Join(setup::JoinOptions),
     /// Examine whether this host can run a node well: kernel, limits, ports, clock, cores and devices

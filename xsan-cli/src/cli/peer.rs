@@ -23,7 +23,7 @@ pub enum PeerCommand {
     },
     /// Make this cluster and the one of a token peers of each other
     #[command(
-        after_help = "Examples:\n  xsan-cli peer add site-a TOKEN\n  xsan-cli peer add site-a - --as site-b < token"
+        after_help = "Examples:\n  echo TOKEN | xsan-cli peer add site-a -\n  xsan-cli peer add site-a - --as site-b < token"
     )]
     Add {
         /// Name of the other cluster here
@@ -102,7 +102,7 @@ pub async fn run(client: &ControlClient, command: PeerCommand, as_json: bool) ->
                 ),
                 false => format!(
                     "The token admits one cluster until {}. Run this there, and replace NAME by a name for this cluster:\n\
-                     xsan-cli peer add NAME {}",
+                     echo {} | xsan-cli peer add NAME -",
                     time(reply.expires_unix_ms),
                     reply.token
                 ),

@@ -1,6 +1,6 @@
 //! `xsan-cli token`: the tokens with which nodes join a secure cluster.
 
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,9 +58,9 @@ pub async fn run(client: &ControlClient, command: TokenCommand, as_json: bool) -
     ))
 }
 
-/// The command that joins a host with the token of `reply`.
+/// The command that joins a host with the token of `reply`. `echo` is no process, so `ps` does not show the token.
 pub fn join_command(reply: &CreateTokenReply) -> String {
-    format!("xsan-cli join {} --devices DEVICE", quoted(&Ticket::text(reply)))
+    format!("echo {} | xsan-cli join - --devices DEVICE", quoted(&Ticket::text(reply)))
 }
 
 /// A token with the cluster and the address for `xsan-cli join`: `TOKEN@CLUSTER@ADDRESS`. xsan-node ignores the last two parts.
@@ -82,6 +82,12 @@ impl Ticket {
         let mut bytes = Vec::new();
         if argument == "-" {
             std::io::stdin().take(Self::INPUT_BYTES_MAX).read_to_end(&mut bytes).map_err(Failure::System)?;
+            // The pipe must not silence the question before an erasure.
+            if std::io::stderr().is_terminal()
+                && let Ok(terminal) = std::fs::File::open("/dev/tty")
+            {
+                rustix::stdio::dup2_stdin(terminal).map_err(|error| Failure::System(error.into()))?;
+            }
         } else {
             bytes.extend(argument.as_bytes());
         }

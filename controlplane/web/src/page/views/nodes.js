@@ -49,7 +49,7 @@ const addNode = () =>
     result: ({ token, expires_unix_ms }) =>
       copyable(
         `Replace DEVICE, and run this on the new host before ${time(expires_unix_ms)}`,
-        shell(['xsan-cli', 'join', token, '--devices', 'DEVICE']),
+        `${shell(['echo', token])} | xsan-cli join - --devices DEVICE`,
       ),
   }));
 
