@@ -1,6 +1,6 @@
-//! Decides about the users of `nbd.sock` that are no operators: a guest opens only the volumes that it was given.
+//! Decides about the users of a node's sockets that are no operators: a guest opens only the volumes that it was given.
 //!
-//! Every guest's QEMU can connect to that socket, and so can any member of the group `kvm`.
+//! Every guest's QEMU can connect to `nbd.sock` and to the vhost-user sockets, and so can any member of the group `kvm`.
 //! A process chooses its own command line. So libvirt has to confirm both the process and the disk.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,7 +42,7 @@ impl Guests {
         Given(self.plugging.clone(), (uuid.to_owned(), volume))
     }
 
-    /// Admits a client of `nbd.sock` that is no operator. In an open cluster, the same user could take the port.
+    /// Admits a client of a socket that is no operator. In an open cluster, the same user could take the port.
     ///
     /// # Errors
     /// 131 `Denied`, whether the volume exists or not.
@@ -58,7 +58,7 @@ impl Guests {
             return Ok(());
         }
         let message = format!(
-            "this user of nbd.sock may open only the disks of its own guest of libvirt, and {name:.256} is none; \
+            "this user of the node's sockets may open only the disks of its own guest of libvirt, and {name:.256} is none; \
              add the disk with xsan-cli vm attach, or add the user to the group xsan"
         );
         Err(ProposeError::Refused(Refusal {

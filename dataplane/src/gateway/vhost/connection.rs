@@ -37,6 +37,8 @@ pub struct Connection {
     pub volume: VolumeId,
     /// The process of the front end.
     pub pid: u32,
+    /// That process is no operator of this host.
+    pub is_unprivileged: bool,
     /// All queues are one client, also across their restarts. So a loss fails the flushes of each.
     pub client: SharedClient,
     socket: UnixStream,
@@ -76,6 +78,7 @@ impl Connection {
         Self {
             volume,
             pid: os::peer_pid(&socket),
+            is_unprivileged: !xsan_common::host::accounts::is_operator(&socket),
             client: SharedClient::default(),
             socket,
             openers,

@@ -174,7 +174,8 @@ impl<V: Volumes> Device<V> {
     async fn try_open(&self, export: &Export) -> Result<Opened<V>, Option<Refusal>> {
         // The control plane takes all clients of this host for one owner.
         let entry = self.connection.enter(export.is_exclusive).ok_or(None)?;
-        let opener = Opener { pid: self.connection.pid, ..Opener::default() };
+        let Connection { pid, is_unprivileged, .. } = *self.connection;
+        let opener = Opener { pid, is_unprivileged, ..Opener::default() };
         let attachment = Attachment::open(&self.volumes, &export.name, opener).await.map_err(Some)?;
         // Its queues run on several shards, so the disk counts as a writer from its start.
         if self.volumes.present(self.volume).is_some_and(|present| present.has_one_writer) {
