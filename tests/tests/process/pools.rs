@@ -355,10 +355,14 @@ fn owners_hold_on_all_hosts_and_across_restarts() {
             shell.output().unwrap().status.success()
         })
     };
-    let kvm = fs::metadata(here.path("")).unwrap().gid();
-    chown(here.path("vm.img"), None, Some(kvm)).unwrap();
-    assert_eq!([may(65_534), may(kvm)], [[false, false, true], [true; 3]]);
+    // Regression: the QEMU of every guest could use the imports and clones of all others.
+    cluster.create_volume("images/imported", "1MiB", 1).unwrap();
+    let imported = || fs::metadata(here.path("imported")).ok().map(|found| found.mode() & 0o777);
+    expect(Some(0o600), imported);
+    let kvm = fs::metadata(here.path("imported")).unwrap().gid();
+    assert_eq!([may(65_534), may(kvm)], [[false, false, true], [false, kvm == 0, true]]);
     fs::set_permissions(here.path(""), Permissions::from_mode(0o775)).unwrap();
+    expect(Some(0o660), imported);
     fs::set_permissions(here.path("vm.img"), Permissions::from_mode(0o644)).unwrap();
     expect([true; 3], || may(65_534));
     for (name, mode) in [("vm.img", 0o640), ("", 0o751)] {

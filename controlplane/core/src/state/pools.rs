@@ -18,6 +18,9 @@ use super::error::StateError;
 use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
 
+/// As in libvirt's own directories, other users only pass through to the files that libvirt gives them.
+const FIRST_OWNER: proto::FileOwner = proto::FileOwner { uid: 0, gid: 0, mode: 0o711 };
+
 /// The pool of a file, by the name of its volume.
 fn pool_of(name: &str) -> Option<&str> {
     name.split_once('/').map(|(pool, _)| pool)
@@ -208,8 +211,9 @@ impl ClusterState {
             }
             self.admit(volume, Intent::EndPool)?;
             pool.clone_into(&mut self.map.volumes[&id].libvirt_pool);
+            let is_private = !pool.is_empty() && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
             let private = self.volumes.edit(id);
-            (private.owner, private.overcommit_percent) = (None, None);
+            (private.owner, private.overcommit_percent) = (is_private.then_some(FIRST_OWNER), None);
             touched.volumes.insert(id);
         }
         Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())))

@@ -3,7 +3,9 @@
 //! The cluster keeps them from feature level 5 on. Below it, they are in the records of the mount.
 //! Such a record counts on this host until it has moved to the cluster, or the owner is changed here again.
 //!
-//! Invariant: other users have no right to a file, unless an operator has let them read the directory of its pool.
+//! Invariants
+//! - Other users have no right to a file, unless an operator has let them read the directory of its pool.
+//! - The same holds for the group `kvm` and a file that never got an owner.
 
 use std::time::Duration;
 
@@ -15,8 +17,9 @@ use crate::pool::calls::{Errno, for_content, for_names, if_supported};
 
 /// Time between two attempts to move the owners of the mount to the cluster.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(10);
-/// Other users may only pass through: swtpm runs as one of them, and its directory is in the pool.
+/// Of a pool from before feature level 8. Other users may only pass through: swtpm runs as one of them, and its directory is in the pool.
 const DIRECTORY_MODE: u16 = 0o771;
+const GROUP_READ: u16 = 0o040;
 const OTHERS: u16 = 0o007;
 const OTHERS_READ: u16 = 0o004;
 
@@ -42,13 +45,20 @@ impl Names {
         let shared = reply.owners.get(&volume_of(ino));
         let shared =
             shared.map(|owner| Owner { uid: owner.uid, gid: owner.gid, mode: permissions(owner.mode) });
-        let mode = if is_directory { DIRECTORY_MODE } else { 0o660 };
-        let owner = self.known.owners.get(ino).or(shared).unwrap_or(Owner { uid: 0, gid: self.group, mode });
-        let is_public = |parent: &Volume| {
-            self.owner(DIRECTORY + u64::from(parent.id), true, reply).mode & OTHERS_READ != 0
+        let may_list = |right: u16| {
+            let mode = |parent: &Volume| self.owner(DIRECTORY + u64::from(parent.id), true, reply).mode;
+            reply.parents.iter().any(|parent| mode(parent) & right != 0)
         };
+        let owner = self.known.owners.get(ino).or(shared).unwrap_or_else(|| {
+            let mode = match is_directory {
+                true => DIRECTORY_MODE,
+                false if may_list(GROUP_READ) => 0o660,
+                false => 0o600,
+            };
+            Owner { uid: 0, gid: self.group, mode }
+        });
         // A umask gives most new files to all users, and their names are easy to guess.
-        if is_directory || reply.parents.iter().any(is_public) {
+        if is_directory || may_list(OTHERS_READ) {
             owner
         } else {
             Owner { mode: owner.mode & !OTHERS, ..owner }
