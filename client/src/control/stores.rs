@@ -84,8 +84,13 @@ impl ControlClient {
     }
 
     /// Deletes the file system with this id. With `force`, also if it is mounted.
-    pub(crate) async fn delete_file_system(&self, store: u64, force: bool) -> Result<(), ClientError> {
-        let request = proto::DeleteFileSystemRequest { store, force };
+    pub(crate) async fn delete_file_system(
+        &self,
+        store: u64,
+        force: bool,
+        now: bool,
+    ) -> Result<(), ClientError> {
+        let request = proto::DeleteFileSystemRequest { store, force, now };
         self.call::<calls::DeleteFileSystem>(request).await.map(|proto::DeleteFileSystemReply {}| ())
     }
 }

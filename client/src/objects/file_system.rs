@@ -60,13 +60,19 @@ impl FileSystem {
     ///
     /// # Errors
     /// 384 `FileSystemMounted`: a client has mounted it. The errors of `usage`: its mounts are unknown.
+    /// 389 `FileSnapshotsLeft`: it has snapshots, if only those of a schedule.
     pub async fn delete(&self, force: bool) -> Result<(), ClientError> {
+        self.delete_with(force, false).await
+    }
+
+    /// Like [`FileSystem::delete`]. With `now`, the scheduled snapshots are deleted too.
+    pub async fn delete_with(&self, force: bool, now: bool) -> Result<(), ClientError> {
         let control = &self.client.gateways.control;
         if is_file_snapshot(&self.name) {
             return self.once_unmounted(force, || control.delete_file_snapshot(&self.name, force)).await;
         }
         let store = control.get_file_system(&self.name).await?.id();
-        self.once_unmounted(force, || control.delete_file_system(store, force)).await
+        self.once_unmounted(force, || control.delete_file_system(store, force, now)).await
     }
 
     /// Like [`FileSystem::delete`], for a handle of [`ObjectClient::file_system_of`].
@@ -80,7 +86,7 @@ impl FileSystem {
             let (object, reason) = (format!("file system {}", self.name), "another one has its name");
             return Err(ClientError::refused(Code::FileSystemNotFound, object, reason));
         }
-        self.once_unmounted(force, || control.delete_file_system(store, force)).await
+        self.once_unmounted(force, || control.delete_file_system(store, force, true)).await
     }
 
     /// Gives the file system the content of its snapshot `NAME@snapshot`. All later changes are lost.

@@ -6,11 +6,12 @@ use tokio::time::timeout;
 use xsan_common::host::random;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{AddFileSystem, Command, SetStorePolicy};
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_core::timing::LEADER_WAIT;
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::error::Code;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
 use xsan_trust::Caller;
@@ -156,10 +157,20 @@ pub async fn create_file_system(
 
 pub async fn delete_file_system(
     context: &Context,
-    proto::DeleteFileSystemRequest { store, force }: proto::DeleteFileSystemRequest,
+    proto::DeleteFileSystemRequest { store, force, now }: proto::DeleteFileSystemRequest,
 ) -> Result<proto::DeleteFileSystemReply, ApiError> {
+    let state = context.current().await?;
+    if let Some(known) = state.catalog().store(store).filter(|_| !now)
+        && let Some(scheduled) = state.file_snapshots(known).find(|one| state.is_scheduled(one.data))
+    {
+        let object = known.describe();
+        let message = with_remedy(
+            &format!("{object}: its scheduled snapshots, such as {}, would be deleted too", scheduled.name),
+            "if you need none of them, run xsan-cli fs delete with --now",
+        );
+        return Err(ApiError::Refused(Refusal { code: Code::FileSnapshotsLeft, object, message }));
+    }
     if !force {
-        let state = context.current().await?;
         match state.catalog().store(store) {
             Some(known) if known.kind() == StoreKind::Files => {
                 mounts::check_unmounted(context, &known.name).await?;
@@ -179,7 +190,7 @@ pub async fn delete_file_system(
             _ => {}
         }
     }
-    let remove = proto::DeleteFileSystemRequest { store, force: false };
+    let remove = proto::DeleteFileSystemRequest { store, ..Default::default() };
     context.handle.propose_and_apply(Command::RemoveFileSystem(remove)).await?;
     Ok(proto::DeleteFileSystemReply {})
 }

@@ -160,7 +160,7 @@ fn plain_grpc_does_not_destroy_a_mounted_file_system() {
     let mut api = runtime.block_on(ClusterClient::connect(address)).unwrap();
     let stores =
         runtime.block_on(api.list_object_stores(ListObjectStoresRequest {})).unwrap().into_inner().stores;
-    let delete = |force| DeleteFileSystemRequest { store: stores[0].id(), force };
+    let delete = |force| DeleteFileSystemRequest { store: stores[0].id(), force, now: false };
     let snapshot = |force| FileSnapshotName { name: "home@a".into(), force };
     let is_refused = |mount: &Mount, call: &mut dyn FnMut() -> Option<tonic::Status>| {
         let refusal = until("an answer of the service", SETTLE_DEADLINE, || {

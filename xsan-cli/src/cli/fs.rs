@@ -95,6 +95,9 @@ pub enum FsCommand {
         /// Delete it even if it is mounted, or if its service does not answer. Programs that use it get errors
         #[arg(long)]
         force: bool,
+        /// Also delete its scheduled snapshots. They cannot outlast it, so the command is otherwise refused
+        #[arg(long)]
+        now: bool,
     },
     /// Take, list and delete snapshots, and roll a file system back to one
     #[command(subcommand)]
@@ -136,13 +139,13 @@ pub async fn run(client: &ControlClient, command: FsCommand, as_json: bool) -> R
                 (false, _) => with_snapshots(change.text(), &change.snapshots),
             })
         }
-        FsCommand::Delete { name, yes, force } => {
+        FsCommand::Delete { name, yes, force, now } => {
             // The handle of a snapshot would delete that.
             client.get_file_system(&name).await.about(NOUN, &name)?;
             if !yes && !confirm(&format!("Delete file system {name} and all its files?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            let deleted = ObjectClient::new(client).file_system(&name).delete(force).await;
+            let deleted = ObjectClient::new(client).file_system(&name).delete_with(force, now).await;
             hint_at_force(deleted, force || as_json).about(NOUN, &name)?;
             let deleted = serde_json::json!({ "deleted": name });
             Ok(if as_json { json(deleted) } else { format!("file system {name} deleted") })

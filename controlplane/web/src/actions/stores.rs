@@ -44,7 +44,7 @@ pub(super) async fn delete_file_system(mut action: Action) -> Outcome {
     let missing = || Failure::new(Code::FileSystemNotFound, format!("file system {name} does not exist"));
     let store =
         state.catalog().file_system(&name).filter(|store| !store.is_snapshot()).ok_or_else(missing)?.id;
-    let request = proto::DeleteFileSystemRequest { store, force: false };
+    let request = proto::DeleteFileSystemRequest { store, ..Default::default() };
     change!(action, DeleteFileSystem, request);
     Ok(json!({ "deleted": name }))
 }

@@ -157,7 +157,7 @@ impl Controller {
                 }
                 remove_tree(&files, &path).await
             }
-            None => if_found(files.delete(false).await).map(drop),
+            None => if_found(files.delete_with(false, true).await).map(drop),
         }
     }
 }

@@ -317,7 +317,7 @@ impl History {
             3 => Command::OpenFileSnapshot(new),
             4 => Command::RollBackFileSystem(self.pick(&snapshots)?),
             5 => Command::RemoveFileSnapshot(self.pick(&snapshots)?),
-            _ => Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store, force: false }),
+            _ => Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store, ..Default::default() }),
         })
     }
 

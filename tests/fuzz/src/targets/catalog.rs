@@ -91,7 +91,7 @@ pub fn commands(state: &ClusterState) -> Vec<Command> {
         }),
         Command::Appoint(Appoint { store, replaces: store, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store, node: 1 }),
-        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home, force: false }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: home, ..Default::default() }),
         Command::BeginFileSnapshot(NewFileSnapshot {
             name: "home@a".into(),
             created_unix_ms: 5,

@@ -36,7 +36,8 @@ fn a_snapshot_needs_a_free_name_and_keeps_its_file_system() {
     assert_eq!(code(&mut state, Command::RollBackFileSystem(known)), Some(Code::Busy));
     state.apply(&Command::EndSnapshot(EndSnapshot { request: 8, taken: false }));
 
-    let delete = || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, force: false });
+    let delete =
+        || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, ..Default::default() });
     assert_eq!(code(&mut state, delete()), Some(Code::FileSnapshotsLeft));
     assert!(code(&mut state, Command::DeleteVolume(DeleteVolume { volume: known.data_snapshot })).is_some());
     state.apply(&Command::OpenFileSnapshot(new("home@monday", 10)));
@@ -110,7 +111,8 @@ fn a_schedule_replaces_only_its_own_snapshots() {
     let expired = vec![VolumeId(taken[1].data_snapshot)];
     assert_eq!(schedule::due(&state, 180_000), schedule::Due { volumes: Vec::new(), expired });
 
-    let delete = || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, force: false });
+    let delete =
+        || Command::RemoveFileSystem(DeleteFileSystemRequest { store: known.store, ..Default::default() });
     assert_eq!(code(&mut state, delete()), Some(Code::FileSnapshotsLeft));
     state.apply(&Command::RemoveFileSnapshot(taken[0]));
     assert_eq!((code(&mut state, delete()), state.map.layers.len()), (None, 0));

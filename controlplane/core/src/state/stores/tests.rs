@@ -75,9 +75,9 @@ fn only_its_own_command_removes_a_file_system() {
     let before = state.clone();
     state.apply(&Command::RemoveObjectStore(RemoveObjectStore { store: home.id }));
     state.apply(&Command::DeleteVolume(DeleteVolume { volume: home.data_volume }));
-    state.apply(&Command::RemoveFileSystem(DeleteFileSystemRequest { store: objects, force: false }));
+    state.apply(&Command::RemoveFileSystem(DeleteFileSystemRequest { store: objects, ..Default::default() }));
     assert_eq!(state, before);
-    state.apply(&Command::RemoveFileSystem(DeleteFileSystemRequest { store: home.id, force: false }));
+    state.apply(&Command::RemoveFileSystem(DeleteFileSystemRequest { store: home.id, ..Default::default() }));
     assert_eq!((state.catalog.file_system("home"), state.map.volumes.len()), (None, 3));
 }
 

@@ -248,7 +248,7 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::Appoint(Appoint { store: 8, replaces: 8, node: 2 }),
         Command::FenceGateway(proto::FenceGatewayRequest { store: 8, node: 1 }),
-        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9, force: false }),
+        Command::RemoveFileSystem(proto::DeleteFileSystemRequest { store: 9, ..Default::default() }),
         Command::BeginFileSnapshot(NewFileSnapshot {
             name: "home@a".into(),
             created_unix_ms: 5,

@@ -140,7 +140,7 @@ fn a_file_system_whose_name_is_taken_stops_no_point_and_gets_its_name_later() {
             && problem.is_some_and(|text| text.contains("file system named work"))
     );
     let store = pair.sites[1].catalog().file_system("work").expect("it was created").id;
-    let remove = xsan_formats::proto::DeleteFileSystemRequest { store, force: false };
+    let remove = xsan_formats::proto::DeleteFileSystemRequest { store, ..Default::default() };
     assert_eq!(pair.apply(1, &Command::RemoveFileSystem(remove)), None);
     pair.send_point(1);
     assert_eq!((pair.members(1), pair.sites[1].failover_problem(pair.mirror(1))), (vec!["work"], None));
