@@ -88,9 +88,9 @@ impl Run<'_> {
             self.monitor.note(format_args!("{source} is saved as after a power failure: {reason}"));
         }
         let point = self.next_point(source, &self.catalog(source).await?, &[]).await?.0;
-        if point.seal.is_none() && guest.definition.contains(" passwd=") {
-            self.monitor
-                .warn(format_args!("the point of {source} has a password, and no --key-file hides it"));
+        if point.seal.is_none() && !self.options.allow_unencrypted && guest.definition.contains(" passwd=") {
+            let problem = "its definition has a password, and its point would not be encrypted".to_owned();
+            return Err(refusal(Code::BackupUnencrypted, &guest.name, problem));
         }
         let taken_unix_ms = saved.first().map_or(self.begun_unix_ms, |first| first.created_unix_ms);
         let point = Point {
