@@ -228,20 +228,50 @@ async fn clone_chain(
         client.clone_file(snapshot, &new, true).await.about("snapshot", snapshot)?;
         made.push(new.clone());
         if let Some(base) = base {
-            let disk = OpenVolume::open(client, &new).await?;
-            let rewritten = async {
-                let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
-                if let Some(head) = head_on(&head, snapshot, &new, &base)? {
-                    disk.write_stable(0, &head).await?;
-                }
-                Ok::<(), TransferError>(())
-            };
-            let rewritten = rewritten.await;
-            disk.close().await;
-            rewritten?;
+            put_on(client, snapshot, &new, &base).await?;
         }
     }
     let volume = once_closed(|| client.rename_volume(&partial, name)).await.about("volume", name)?;
     made.pop();
     Ok(volume)
+}
+
+/// Lets the header of the file `name`, a copy of the overlay `origin`, name the file `base`.
+async fn put_on(client: &ControlClient, origin: &str, name: &str, base: &str) -> Result<(), TransferError> {
+    let disk = OpenVolume::open(client, name).await?;
+    let rewritten = async {
+        let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
+        if let Some(head) = head_on(&head, origin, name, base)? {
+            disk.write_stable(0, &head).await?;
+        }
+        Ok(())
+    };
+    let rewritten = rewritten.await;
+    disk.close().await;
+    rewritten
+}
+
+/// Lets the copy of the overlay `origin` in a rehearsal build on the copy of its backing file, which has this `path`.
+///
+/// It changes no copy that is in use, or whose header has changed since. So it can be repeated.
+pub async fn rehearse_on_copy(
+    client: &ControlClient,
+    (origin, path): (&str, &str),
+    copies: &[String],
+) -> Result<(), TransferError> {
+    let copy_of = |file: &str| Some(file.replacen('/', "-test/", 1)).filter(|copy| copies.contains(copy));
+    let base = find_in_pools(origin, path).await.and_then(|base| copy_of(&base));
+    // A name without a directory leads into the pool of the copy.
+    let Some((copy, base)) = copy_of(origin).zip(base).filter(|_| path.contains('/')) else { return Ok(()) };
+    let disk = match OpenVolume::open(client, &copy).await {
+        Err(error) if error.code() == Code::VolumeAttached => return Ok(()),
+        opened => opened?,
+    };
+    let need = need_of(&disk).await;
+    disk.close().await;
+    if need? == Some(Need::Backing(path.to_owned())) {
+        put_on(client, origin, &copy, &base).await
+    } else {
+        Ok(())
+    }
 }

@@ -19,6 +19,7 @@ use xsan_protocol::proto::{
     CreateMirrorRequest, GetMirrorGuestRequest, MirrorSelection, MirrorSettingsChange, MirrorStatus,
     NamePatterns, StoreKind,
 };
+use xsan_transfer::disk::rehearse_on_copy;
 
 use super::change::{compare, compare_given};
 use super::progress::Progress;
@@ -442,11 +443,10 @@ pub async fn run(client: &ControlClient, command: MirrorCommand, as_json: bool) 
         MirrorCommand::Resume(Named { name }) => (set_paused(client, &name, false).await?, show::state),
         MirrorCommand::Sync(Named { name }) => (sync(client, &name).await?, show::state),
         MirrorCommand::Verify(Named { name }) => return verify(client, &name, as_json).await,
-        MirrorCommand::Test { name, point, end } => {
-            let step =
-                if end { Change::EndRehearsal(true) } else { Change::Rehearse(point.unwrap_or_default()) };
-            (change(client, &name, step).await?, show::rehearsal)
+        MirrorCommand::Test { name, end: true, .. } => {
+            (change(client, &name, Change::EndRehearsal(true)).await?, show::rehearsal)
         }
+        MirrorCommand::Test { name, point, .. } => (rehearse(client, &name, point).await?, show::rehearsal),
         MirrorCommand::Promote(options) => {
             return failover::promote(client, options, as_json).await.map(Shown::from);
         }
@@ -480,6 +480,22 @@ pub async fn run(client: &ControlClient, command: MirrorCommand, as_json: bool) 
         .for_each(|disk| note(format_args!("warning: {disk} is no volume, and is not mirrored")));
     let view = MirrorView::of(&status);
     Ok(if as_json { json(view) } else { text(&view) }.into())
+}
+
+/// Begins a rehearsal whose overlays build on the copies of their backing files.
+async fn rehearse(
+    client: &ControlClient,
+    name: &str,
+    point: Option<String>,
+) -> Result<MirrorStatus, Failure> {
+    let status = change(client, name, Change::Rehearse(point.unwrap_or_default())).await?;
+    let view = MirrorView::of(&status);
+    for member in view.members.iter().filter(|member| !member.has_left) {
+        if let Some(path) = member.backing_path {
+            rehearse_on_copy(client, (member.name, path), view.rehearsal).await?;
+        }
+    }
+    Ok(status)
 }
 
 async fn delete(

@@ -100,7 +100,12 @@ fn an_overlay_without_its_backing_file_is_reported() {
     in_the_end(a, "mirror add all --pool tpl");
     sites.sync(0, "all").unwrap();
     b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
-    assert!(ok(b, "mirror test all").contains("qemu-img rebase"));
+    // Regression: the copy of an overlay named the original backing file, which the next point changes.
+    for _ in 0..2 {
+        ok(b, "mirror test all");
+        let head = String::from_utf8_lossy(&b.content(0, "vms-test/linked", PAGE).unwrap()).into_owned();
+        assert!(head.contains("../tpl-test/gold") && !head.contains("pools/tpl"), "{head:?}");
+    }
     // The standby keeps the file, but a failover would take it out of its pool.
     in_the_end(a, "mirror remove all --pool tpl");
     sites.sync(0, "all").unwrap();

@@ -71,17 +71,8 @@ pub fn rehearsal(view: &MirrorView) -> String {
     let Some(point) = view.rehearsal_point else {
         return format!("mirror {} has no rehearsal now", view.name);
     };
-    let mut text = format!("copies of point {point}: {}\n", view.rehearsal.join(", "));
-    for member in view.members.iter().filter(|member| !member.has_left) {
-        if let Some(path) = member.backing_path.filter(|path| path.contains('/')) {
-            text += &format!(
-                "the copy of {} still names the backing file {}; if that has a copy too, change the path with qemu-img rebase -u\n",
-                member.name,
-                path.escape_debug()
-            );
-        }
-    }
-    format!("{text}xsan-cli mirror test {} --end deletes them", view.name)
+    let copies = view.rehearsal.join(", ");
+    format!("copies of point {point}: {copies}\nxsan-cli mirror test {} --end deletes them", view.name)
 }
 
 pub fn list(views: &[MirrorView]) -> String {
