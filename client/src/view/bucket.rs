@@ -158,7 +158,7 @@ impl<'a> KeyView<'a> {
             name: &key.name,
             access_key: &key.access_key,
             buckets: &key.buckets,
-            with_tenants: !key.excludes_tenants,
+            with_tenants: !key.excludes_tenants(),
             read_only: key.read_only,
             access_policy: &key.access_policy,
             created_unix_ms,

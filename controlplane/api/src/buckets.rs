@@ -154,7 +154,8 @@ pub async fn create_key(
         created_unix_ms: unix_ms(),
         user: caller.user.clone().unwrap_or_default(),
         access_policy: String::new(),
-        excludes_tenants: !request.with_tenants && state.feature_level() >= FeatureLevel::SAFE_DEFAULTS,
+        excludes_tenants: (state.feature_level() >= FeatureLevel::SAFE_DEFAULTS)
+            .then_some(!request.with_tenants),
     };
     if !request.access_policy.is_empty() {
         check_level(&state, FeatureLevel::WHOLE_COPIES, "keys can have an access policy")?;

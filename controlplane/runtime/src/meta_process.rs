@@ -105,6 +105,9 @@ impl Meta {
                 _ if code == u32::from(Code::WebhookBehind.number()) => {
                     (Check::WebhookFailing, catalog.store(store)?.describe(), 0)
                 }
+                0 if code == u32::from(Code::Denied.number()) => {
+                    (Check::DefaultsOutdated, "buckets".to_owned(), 0)
+                }
                 0 => (Check::GatewayDown, "xsan-meta".to_owned(), 0),
                 store => (Check::ServiceAbsent, catalog.store(store)?.describe(), code),
             };

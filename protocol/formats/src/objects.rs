@@ -115,7 +115,7 @@ impl AccessKey {
             tenants.all(|tenant| pattern.starts_with(&tenant.prefix))
         };
         let mut matching = self.buckets.iter().filter(|pattern| matches(pattern, bucket));
-        matching.any(|pattern| !self.excludes_tenants || names_tenants(pattern))
+        matching.any(|pattern| !self.excludes_tenants() || names_tenants(pattern))
     }
 }
 
@@ -284,7 +284,11 @@ mod tests {
         let rights = Some(Rights { prefix: "web-".into(), ..Rights::of(Role::Tenant) });
         let roster = Roster { users: vec![User { rights, ..User::default() }], ..Roster::default() };
         let reached = |pattern: &str, excludes_tenants| {
-            let key = AccessKey { buckets: vec![pattern.into()], excludes_tenants, ..AccessKey::default() };
+            let key = AccessKey {
+                buckets: vec![pattern.into()],
+                excludes_tenants: Some(excludes_tenants),
+                ..AccessKey::default()
+            };
             ["web-logs", "weblogs"].map(|bucket| key.allows(bucket, &roster))
         };
         for pattern in ["*", "web*", "*logs"] {

@@ -1,4 +1,4 @@
-//! Reports flawed rules of buckets, and restores that have not ended, if their service runs on this node.
+//! Reports flawed rules of buckets, their outdated defaults, and restores that have not ended, if their service runs on this node.
 //!
 //! S3 refuses flawed rules. They come from earlier releases and their backups, or a later key or a deleted
 //! webhook makes them void.
@@ -11,9 +11,11 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use xsan_meta_gateway::{Gateway, Result};
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::files::RESTORE_MARK;
 use xsan_protocol::proto::MetaProblem;
 use xsan_s3::flaws::Inspector;
+use xsan_s3::publicity::{is_private, is_public};
 use xsan_trust::Trust;
 
 use crate::api::backup::find_mark;
@@ -31,6 +33,8 @@ const BUCKET_PAUSE: Duration = Duration::from_millis(1);
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Most buckets that one node reports. The others appear as these end.
 const REPORTED_MAX: usize = 32;
+/// Most names in the one report about buckets that do not block public access.
+const UNBLOCKED_NAMES_MAX: usize = 4;
 
 fn unfinished(object: &str, mark: &str) -> MetaProblem {
     let message = match mark {
@@ -42,14 +46,27 @@ fn unfinished(object: &str, mark: &str) -> MetaProblem {
     MetaProblem { code: Code::VolumeIncomplete.number().into(), message, ..MetaProblem::default() }
 }
 
-async fn inspect(gateway: &Gateway, inspector: &Inspector, name: &str) -> Result<Vec<MetaProblem>> {
+fn unblocked(names: &BTreeSet<String>) -> MetaProblem {
+    let shown = Vec::from_iter(names.iter().take(UNBLOCKED_NAMES_MAX).map(String::as_str)).join(", ");
+    let message = format!(
+        "an upload can make its object public in {} of them, such as {shown}; run xsan-cli bucket set NAME --private, \
+         or xsan-cli cluster set public-access allow-new if that is wanted",
+        names.len()
+    );
+    MetaProblem { code: Code::Denied.number().into(), message, ..MetaProblem::default() }
+}
+
+/// Also returns whether the bucket has never blocked public access, although it is not public.
+async fn inspect(gateway: &Gateway, inspector: &Inspector, name: &str) -> Result<(Vec<MetaProblem>, bool)> {
     let (bucket, object) = (gateway.bucket(name).await?, format!("bucket {name}"));
     let record = bucket.settings().await?;
     let flaw = inspector.flaw(name, &record);
     let flaw =
         flaw.map(|flaw| MetaProblem { message: format!("{object}: {flaw}"), ..MetaProblem::default() });
     let mark = find_mark(&bucket, &record).await?.map(|mark| unfinished(&object, &mark));
-    Ok(flaw.into_iter().chain(mark).map(|one| MetaProblem { bucket: name.to_owned(), ..one }).collect())
+    let found = flaw.into_iter().chain(mark).map(|one| MetaProblem { bucket: name.to_owned(), ..one });
+    let is_decided = bucket.record.begins_blocked || is_private(name, &record) || is_public(name, &record);
+    Ok((found.collect(), !is_decided))
 }
 
 async fn unfinished_file_systems(host: &Host) -> impl Iterator<Item = MetaProblem> {
@@ -64,6 +81,7 @@ async fn unfinished_file_systems(host: &Host) -> impl Iterator<Item = MetaProble
 pub async fn watch(gateway: Gateway, host: Arc<Host>, trust: Trust, node: u32, problems: Problems) {
     let inspector = Inspector::new(gateway.clone(), trust);
     let (mut flaws, mut due) = (BTreeMap::<String, Vec<MetaProblem>>::new(), BTreeSet::new());
+    let mut open = BTreeSet::<String>::new();
     let (mut last_cause, mut passed) = (None, Instant::now());
     let mut catalogs = VecDeque::from([gateway.link().catalog()]);
     loop {
@@ -88,12 +106,20 @@ pub async fn watch(gateway: Gateway, host: Arc<Host>, trust: Trust, node: u32, p
         let store_of = |name: &str| Some(catalog.bucket(name)?.store).filter(|id| stores.contains_key(id));
         flaws.retain(|name, _| store_of(name).is_some());
         due.extend(flaws.keys().take(REPORTED_MAX).cloned());
+        open.retain(|name| store_of(name).is_some());
+        let blocks_new = gateway.link().level() >= FeatureLevel::SAFE_DEFAULTS
+            && !catalog.unblocks_new_buckets
+            && !catalog.blocks_public_access;
+        due.extend(open.iter().take(UNBLOCKED_NAMES_MAX).filter(|_| blocks_new).cloned());
         let mut silent_stores = BTreeSet::new();
         for name in std::mem::take(&mut due) {
             let Some(store) = store_of(&name) else { continue };
             if !silent_stores.contains(&store)
-                && let Ok(Ok(found)) = timeout(ANSWER_WAIT, inspect(&gateway, &inspector, &name)).await
+                && let Ok(Ok((found, is_open))) =
+                    timeout(ANSWER_WAIT, inspect(&gateway, &inspector, &name)).await
             {
+                open.remove(&name);
+                open.extend(is_open.then(|| name.clone()));
                 flaws.remove(&name);
                 flaws.extend((!found.is_empty()).then_some((name, found)));
                 sleep(BUCKET_PAUSE).await;
@@ -108,6 +134,7 @@ pub async fn watch(gateway: Gateway, host: Arc<Host>, trust: Trust, node: u32, p
         };
         let mut all = Vec::from_iter(flaws.values().take(REPORTED_MAX).flatten().cloned());
         all.iter_mut().for_each(|one| one.message += &others);
+        all.extend((blocks_new && !open.is_empty()).then(|| unblocked(&open)));
         all.extend(unfinished_file_systems(&host).await);
         problems.set_flaws(all);
     }

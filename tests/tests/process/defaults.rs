@@ -222,3 +222,19 @@ fn an_open_cluster_is_typed_and_only_local_operators_touch_its_hosts() {
     join.args(typed.get_args().filter(|argument| *argument != "--open"));
     Answer::of(&mut join).unwrap().refused_with(&[Code::OpenNotChosen], &["--open"]).unwrap();
 }
+
+#[test]
+fn health_names_a_bucket_that_has_never_blocked_public_access() {
+    let cluster = Cluster::start_small(1).unwrap();
+    for line in [
+        "policy set default --replica-count 1",
+        "cluster set public-access allow-new",
+        "bucket create earlier",
+        "cluster set public-access allow",
+    ] {
+        cluster.run(line).unwrap();
+    }
+    cluster.wait_finding("DEFAULTS_OUTDATED", "buckets", true).unwrap();
+    cluster.run("bucket set earlier --private").unwrap();
+    cluster.wait_finding("DEFAULTS_OUTDATED", "buckets", false).unwrap();
+}

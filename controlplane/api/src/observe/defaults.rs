@@ -6,6 +6,7 @@ use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::Check;
 use xsan_protocol::map::Access;
 use xsan_protocol::objects::{is_internal, volume_label};
+use xsan_protocol::proto::AccessKey;
 use xsan_protocol::roster::prefixes_overlap;
 
 use super::plans::shortened;
@@ -69,6 +70,17 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
                 format!("{source} is encrypted, and its points are not"),
                 "repeat its xsan-cli backup schedule create with --replace, and with --key-file or --allow-unencrypted"
                     .to_owned(),
+            );
+        }
+    }
+    for key in state.catalog().keys.iter().filter(|key| key.excludes_tenants.is_none()) {
+        let (new, roster) = (AccessKey { excludes_tenants: Some(true), ..key.clone() }, state.roster());
+        let mut names = state.catalog().buckets.iter().map(|bucket| &bucket.name);
+        if let Some(bucket) = names.find(|name| key.allows(name, roster) && !new.allows(name, roster)) {
+            add(
+                format!("key {}", key.name),
+                format!("it can use the buckets of tenants, such as {bucket}"),
+                "delete it, and add it again with xsan-cli key import; give --with-tenants if it needs these buckets".to_owned(),
             );
         }
     }

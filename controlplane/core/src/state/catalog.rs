@@ -164,7 +164,8 @@ impl ClusterState {
     }
 
     pub(super) fn add_key(&mut self, key: &AccessKey, touched: &mut Touched) -> Result<Reply, StateError> {
-        let excludes_tenants = key.excludes_tenants && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+        let excludes_tenants =
+            key.excludes_tenants.filter(|_| self.feature_level() >= FeatureLevel::SAFE_DEFAULTS);
         let key = &AccessKey { excludes_tenants, ..key.clone() };
         check_name("key", &key.name)?;
         if !key.user.is_empty() && self.roster().user(&key.user).is_none() {

@@ -58,7 +58,7 @@ fn the_catalog_names_restores_only_after_the_upgrade() {
 fn new_buckets_and_keys_are_private_only_after_the_upgrade() {
     for (level, is_safe) in [(FeatureLevel::WHOLE_COPIES, false), (FeatureLevel::SAFE_DEFAULTS, true)] {
         let mut state = sample::at_level(&sample::state(3, 3), level);
-        let key = AccessKey { name: "app".into(), excludes_tenants: true, ..AccessKey::default() };
+        let key = AccessKey { name: "app".into(), excludes_tenants: Some(true), ..AccessKey::default() };
         let unblock = BlockPublicAccess { is_blocked: false, unblocks_new_buckets: true };
         for command in [
             Command::AddKey(key),
@@ -70,7 +70,7 @@ fn new_buckets_and_keys_are_private_only_after_the_upgrade() {
         }
         let Catalog { buckets, keys, unblocks_new_buckets, .. } = state.catalog();
         assert_eq!(
-            [buckets[0].begins_blocked, keys[0].excludes_tenants, *unblocks_new_buckets],
+            [buckets[0].begins_blocked, keys[0].excludes_tenants.is_some(), *unblocks_new_buckets],
             [is_safe; 3]
         );
         assert!(!buckets[1].begins_blocked);

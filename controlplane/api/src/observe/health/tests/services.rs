@@ -378,6 +378,23 @@ fn a_stopped_erasure_and_a_node_that_waits_are_reported() {
 }
 
 #[test]
+fn an_earlier_key_that_reaches_a_tenant_is_reported() {
+    let mut state = state(3, 3);
+    state.apply(&sample::add_bucket("web-photos", "", ""));
+    let rights =
+        proto::Rights { role: proto::Role::Tenant.into(), prefix: "web-".into(), ..Default::default() };
+    let users = vec![proto::User { name: "web".into(), rights: Some(rights), ..Default::default() }];
+    for (name, excludes_tenants) in [("old", None), ("typed", Some(false)), ("new", Some(true))] {
+        let (name, access_key, buckets) = (name.to_owned(), name.to_owned(), vec!["*".into()]);
+        let key = proto::AccessKey { name, access_key, buckets, excludes_tenants, ..Default::default() };
+        state.apply(&Command::AddKey(key));
+    }
+    let survey = sample::survey_with(&state, proto::Roster { users, ..sample::roster() }, answers(3, &[]));
+    let objects = status::cluster(&survey).findings.into_iter().map(|one| one.object);
+    assert_eq!(Vec::from_iter(objects.filter(|object| object.starts_with("key "))), ["key old"]);
+}
+
+#[test]
 fn full_quotas_and_the_warnings_of_disks_are_reported() {
     let (mut state, mut answers, prefix) = (state(3, 3), answers(3, &[]), "web-".to_owned());
     let set = proto::SetTenantQuotaRequest {
