@@ -4,11 +4,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use rustix::process::Uid;
 use serde_json::json;
 use xsan_protocol::error::Code;
 use xsan_tests::cluster::node::{NodeOptions, Security, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::guests::libvirt::Libvirt;
+use xsan_tests::guests::vhost::{Data, Guest, VIRTIO_BLK_T_IN};
 use xsan_tests::load::nvme::{Controller, Identity, gateway, status, status_of};
 use xsan_tests::support::tools::try_run;
 use xsan_tests::support::wait::{Look, until};
@@ -198,6 +200,25 @@ fn a_local_user_opens_only_what_it_was_given() {
         [forged.to_str().unwrap(), "-c", &script, "-name", "guest=web,debug-threads=on", "-uuid", &uuid];
     let answer = Answer::of(&mut as_nobody("kvm", &line)).unwrap();
     assert!(answer.stdout.contains("131 Denied"), "{answer:?}");
+
+    let path = cluster.cli_json(&["vm", "socket", "foreign"]).unwrap()["path"].as_str().unwrap().to_owned();
+    let connect = move || {
+        // Only this thread becomes `nobody`. It keeps the right to reach the files of the test.
+        rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::from_raw(65_534), Uid::ROOT).unwrap();
+        // SAFETY: the call has no pointers.
+        unsafe { libc::setfsuid(0) };
+        Guest::connect(path.as_ref(), 1).unwrap()
+    };
+    let mut guest = std::thread::spawn(connect).join().unwrap();
+    guest.submit(0, VIRTIO_BLK_T_IN, 0, Data::Read(4096)).unwrap();
+    until("the refusal of a foreign vhost-user disk", SETTLE_DEADLINE, || {
+        let log = cluster.node(0).log_text()?;
+        let is_refused =
+            log.lines().any(|line| line.contains("virtual machine waits") && line.contains("131 Denied"));
+        Ok(if is_refused { Look::Done(()) } else { Look::NotYet("no such line".into()) })
+    })
+    .unwrap();
+    assert_eq!(guest.used_index(0).unwrap(), 0);
 }
 
 /// The local user `nobody` had a file of root formatted.

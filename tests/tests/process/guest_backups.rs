@@ -118,6 +118,10 @@ fn a_point_names_the_things_that_it_lacks() {
     site.lab.define("plain", IDLE, &[]).unwrap();
     site.run(1, "virsh start --paused efi; virsh start plain; virsh managedsave plain");
     site.shows(2, "xsan-cli backup create --guests plain $R", &["it is saved, and a backup has no memory"]);
+    site.lab.define("locked", IDLE, &[]).unwrap();
+    site.run(1, "virt-xml locked --add-device --graphics vnc,password=secret");
+    site.refuses(1, "xsan-cli backup create --guests locked $R", "its definition has a password");
+    site.run(1, "xsan-cli backup create --guests locked $R --allow-unencrypted");
     let lacks = "lacks its local UEFI variables (xsan-cli vm protect moves them into the cluster), its local disk vda";
     site.refuses(2, "xsan-cli backup create --guests efi $R", lacks);
     site.refuses(2, "xsan-cli backup verify $R", lacks);

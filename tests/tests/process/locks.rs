@@ -310,3 +310,24 @@ fn open_files_outlive_the_worker() {
     drop(disk);
     fs::remove_file(&path).unwrap();
 }
+
+/// Regression: after 10 s of a planned stop, another host got the lock of a guest that only waited for its node.
+#[test]
+fn a_node_that_has_stopped_cleanly_keeps_its_locks() {
+    let mut cluster = cluster_with_pool(3);
+    let (here, there) = (Host::start(&cluster, 2).unwrap(), Host::start(&cluster, 0).unwrap());
+    new_image(&here);
+    let _guest = Guest::start(&cluster, &here.path("vm.img"));
+    cluster.stop_node(2).unwrap();
+    let end = Instant::now() + Duration::from_secs(12);
+    while Instant::now() < end {
+        write(&there.path("vm.img")).unwrap_err();
+        thread::sleep(Duration::from_secs(2));
+    }
+    assert_locked(&there.path("vm.img"));
+    cluster.run("volume takeover images/vm.img --yes").unwrap();
+    until("the write of the next guest", TAKEOVER_MAX, || {
+        Ok(write(&there.path("vm.img")).map_or_else(Look::NotYet, Look::Done))
+    })
+    .unwrap();
+}

@@ -149,7 +149,9 @@ fn a_policy_gives_a_file_system_snapshots() {
     let plan = cluster.run("fs set home --policy rare --dry-run").unwrap();
     assert!(plan.contains(&format!("home@{}", snapshot.file_name().display())), "{plan}");
     drop((snapshot, mounts));
-    cluster.run("fs delete home --yes").unwrap();
+    let refusal = cluster.cli(&["fs", "delete", "home", "--yes"]).unwrap();
+    refusal.refused_with(&[Code::FileSnapshotsLeft], &["home@auto-", "--now"]).unwrap();
+    cluster.run("fs delete home --yes --now").unwrap();
     cluster.stop().unwrap();
 }
 

@@ -70,6 +70,12 @@ fn encrypted_data_reaches_a_repository_unencrypted_only_on_request() {
         xsan-cli volume create vm --size 4MiB --policy secret
         xsan-cli bucket create photos --policy secret; xsan-cli fs create home --policy secret";
     shell(&cluster, create).succeeded().unwrap();
+    // Regression: another policy ended the encryption without a question.
+    cluster.run("policy create plain --replica-count 1").unwrap();
+    for command in ["volume set vm", "bucket set photos", "fs set home"] {
+        let refusal = shell(&cluster, &format!("xsan-cli {command} --policy plain"));
+        refusal.refused_with(&[Code::ProtectionLowered], &["encryption"]).unwrap();
+    }
 
     let refusal = |line: &str| {
         let answer = repository.run_under(&[], &cluster, line);
