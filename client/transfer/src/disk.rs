@@ -257,14 +257,15 @@ async fn put_on(client: &ControlClient, origin: &str, name: &str, base: &str) ->
 pub async fn rehearse_on_copy(
     client: &ControlClient,
     (origin, path): (&str, &str),
-    copies: &[String],
+    members: &[&str],
 ) -> Result<(), TransferError> {
-    let copy_of = |file: &str| Some(file.replacen('/', "-test/", 1)).filter(|copy| copies.contains(copy));
+    let copy_of = |file: &str| members.contains(&file).then(|| file.replacen('/', "-test/", 1));
     let base = find_in_pools(origin, path).await.and_then(|base| copy_of(&base));
     // A name without a directory leads into the pool of the copy.
     let Some((copy, base)) = copy_of(origin).zip(base).filter(|_| path.contains('/')) else { return Ok(()) };
     let disk = match OpenVolume::open(client, &copy).await {
-        Err(error) if error.code() == Code::VolumeAttached => return Ok(()),
+        // An older point may lack the member.
+        Err(error) if [Code::VolumeAttached, Code::VolumeNotFound].contains(&error.code()) => return Ok(()),
         opened => opened?,
     };
     let need = need_of(&disk).await;

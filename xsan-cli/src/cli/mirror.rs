@@ -490,9 +490,11 @@ async fn rehearse(
 ) -> Result<MirrorStatus, Failure> {
     let status = change(client, name, Change::Rehearse(point.unwrap_or_default())).await?;
     let view = MirrorView::of(&status);
-    for member in view.members.iter().filter(|member| !member.has_left) {
+    let members = view.members.iter().filter(|member| !member.has_left);
+    let names = Vec::from_iter(members.clone().map(|member| member.name));
+    for member in members {
         if let Some(path) = member.backing_path {
-            rehearse_on_copy(client, (member.name, path), view.rehearsal).await?;
+            rehearse_on_copy(client, (member.name, path), &names).await?;
         }
     }
     Ok(status)
