@@ -4,8 +4,8 @@ use std::fmt;
 
 use crate::limits::{BUCKET_NAME_BYTES, KEY_BYTES_MAX};
 use crate::proto::{
-    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, Role, Roster,
-    StoreKind, Webhook,
+    AccessKey, Bucket, Catalog, Conflicts, MetaProcess, ObjectStore, ObjectStoreStatus, Roster, StoreKind,
+    Webhook,
 };
 
 /// The owner with which xsan-meta opens a data volume.
@@ -110,9 +110,8 @@ impl AccessKey {
     /// Whether the key may use, create and delete the bucket with this name.
     pub fn allows(&self, bucket: &str, roster: &Roster) -> bool {
         let names_tenants = |pattern: &str| {
-            let rights = roster.users.iter().filter_map(|user| user.rights.as_ref());
-            let mut tenants = rights.filter(|one| one.role() == Role::Tenant && one.covers(bucket));
-            tenants.all(|tenant| pattern.starts_with(&tenant.prefix))
+            let prefixes = roster.tenant_prefixes().chain(roster.former_prefixes.iter().map(String::as_str));
+            prefixes.filter(|prefix| bucket.starts_with(prefix)).all(|prefix| pattern.starts_with(prefix))
         };
         let mut matching = self.buckets.iter().filter(|pattern| matches(pattern, bucket));
         matching.any(|pattern| !self.excludes_tenants() || names_tenants(pattern))
@@ -277,19 +276,23 @@ impl Catalog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{Rights, User};
+    use crate::proto::{Rights, Role, User};
 
     #[test]
     fn a_new_key_reaches_a_tenant_only_by_its_prefix() {
         let rights = Some(Rights { prefix: "web-".into(), ..Rights::of(Role::Tenant) });
         let roster = Roster { users: vec![User { rights, ..User::default() }], ..Roster::default() };
+        let former = Roster { former_prefixes: vec!["web-".into()], ..Roster::default() };
         let reached = |pattern: &str, excludes_tenants| {
             let key = AccessKey {
                 buckets: vec![pattern.into()],
                 excludes_tenants: Some(excludes_tenants),
                 ..AccessKey::default()
             };
-            ["web-logs", "weblogs"].map(|bucket| key.allows(bucket, &roster))
+            let [with_user, without] = [&roster, &former]
+                .map(|roster| ["web-logs", "weblogs"].map(|bucket| key.allows(bucket, roster)));
+            assert_eq!(with_user, without, "the deletion of a tenant's last user has opened its buckets");
+            with_user
         };
         for pattern in ["*", "web*", "*logs"] {
             assert_eq!([reached(pattern, true), reached(pattern, false)], [[false, true], [true, true]]);

@@ -148,6 +148,17 @@ fn a_tenant_gets_only_what_it_is_given_and_keeps_nothing() {
     assert_eq!(cluster.cli_json(&["user", "delete", "db"]).unwrap()["nvme_hosts"], json!([]));
     assert_eq!(cluster.cli_json(&["user", "delete", "db2"]).unwrap()["nvme_hosts"], json!(["db-host"]));
     assert_eq!(cluster.cli_json(&["nvme", "host", "list"]).unwrap(), json!([]));
+
+    // Regression: the buckets of a tenant without users were open to every key.
+    cluster.run("bucket create web-shop-photos").unwrap();
+    cluster.run("user delete shop").unwrap();
+    let policy = cluster.directory().join("policy");
+    let statement =
+        json!({ "Effect": "Allow", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::web-shop-photos/*" });
+    fs::write(&policy, json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string()).unwrap();
+    let line = format!("key create reader --access-policy {}", policy.display());
+    cli(&cluster, &line).refused_with(&[Code::InvalidArgument], &["access policy"]).unwrap();
+    cluster.run(&format!("{line} --with-tenants")).unwrap();
 }
 
 /// Each guest's QEMU, and any member of the group `kvm`, read and wrote every volume of a secure cluster through `nbd.sock`.

@@ -5,6 +5,9 @@
 mod identities;
 mod peers;
 
+use std::collections::BTreeSet;
+
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::proto::change_roster::Change;
 use xsan_formats::proto::{ChangeRoster, Roster, Site};
 
@@ -41,7 +44,11 @@ impl ClusterState {
         } else {
             Vec::new()
         };
+        let tenants = Vec::from_iter(self.roster().tenant_prefixes().map(str::to_owned));
         self.identities.change(change, &self.map, &mut Edit::new(self.next_version(), touched))?;
+        if self.roster().users.len() != user_count && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            self.keep_former_prefixes(tenants, touched);
+        }
         if self.roster().users.len() < user_count {
             hosts.iter().try_for_each(|host| self.expel_nvme_host(host, touched))?;
         }
@@ -55,6 +62,18 @@ impl ClusterState {
             self.change_catalog(touched).has_peers = !self.roster().peers.is_empty();
         }
         Ok(Reply::Done)
+    }
+
+    /// Remembers the earlier tenants whose buckets no present tenant has.
+    fn keep_former_prefixes(&mut self, earlier: Vec<String>, touched: &mut Touched) {
+        let roster = self.roster();
+        let mut former = BTreeSet::from_iter(earlier.into_iter().chain(roster.former_prefixes.clone()));
+        former.retain(|prefix| {
+            !roster.tenant_prefixes().any(|present| prefix.starts_with(present))
+                && self.catalog.buckets.iter().any(|bucket| bucket.name.starts_with(prefix))
+        });
+        let edit = &mut Edit::new(self.next_version(), touched);
+        self.identities.set_former_prefixes(former.into_iter().collect(), edit);
     }
 }
 

@@ -94,6 +94,12 @@ impl Identities {
         Ok(())
     }
 
+    pub fn set_former_prefixes(&mut self, prefixes: Vec<String>, edit: &mut Edit<'_>) {
+        if self.0.former_prefixes != prefixes {
+            self.edit(edit).former_prefixes = prefixes;
+        }
+    }
+
     fn begin_securing(
         &mut self,
         options: &SecureClusterRequest,
