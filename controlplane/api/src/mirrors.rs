@@ -15,10 +15,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, Reply};
-use xsan_control_core::state::error::StateError;
+use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::health::with_remedy;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::change_mirror_request::Change;
 use xsan_protocol::proto::mirror_command::{Create, Step};
@@ -111,6 +112,27 @@ async fn commit_when_idle(
 
 fn status_of(state: &ClusterState, name: &str) -> Result<MirrorStatus, ApiError> {
     Ok(status(state, state.mirrors().named(name)?, unix_ms()))
+}
+
+/// The copies of a rehearsal have names that end with `-test`, and so may have the prefix of a tenant.
+fn check_no_tenant_gains(state: &ClusterState, mirror: &Mirror, point: &MirrorPoint) -> Result<(), ApiError> {
+    for item in &point.content().items {
+        let buckets = item.buckets.iter().map(|bucket| bucket.name.as_str());
+        for name in item.name.split('/').take(1).chain(buckets) {
+            let gains = |prefix: &&str| {
+                format!("{name}-test/").starts_with(prefix) && !format!("{name}/").starts_with(prefix)
+            };
+            if let Some(prefix) = state.roster().tenant_prefixes().find(gains) {
+                let object = format!("mirror {}", mirror.name);
+                let message = with_remedy(
+                    &format!("{object}: the copy {name}-test would belong to the tenant {prefix}"),
+                    &format!("give {name} another name, or take it out of the mirror"),
+                );
+                return Err(ApiError::Refused(Refusal { code: Code::PrefixTaken, object, message }));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Finds a point by its name, which may have that of a volume before it. An empty name means the newest usable one.
@@ -228,7 +250,11 @@ pub async fn change(
         Change::Rehearse(point) if point.is_empty() && mirror.rehearsal.is_some() => {
             return status_of(&state, &name);
         }
-        Change::Rehearse(point) => Step::Rehearse(find_point(&state, mirror, &point)?.id()),
+        Change::Rehearse(point) => {
+            let point = find_point(&state, mirror, &point)?;
+            check_no_tenant_gains(&state, mirror, point)?;
+            Step::Rehearse(point.id())
+        }
         Change::EndRehearsal(_) => {
             check_unmounted(context, &state, mirror.rehearsal.clone().unwrap_or_default().volumes).await?;
             Step::EndRehearsal(true)

@@ -100,6 +100,11 @@ fn an_overlay_without_its_backing_file_is_reported() {
     in_the_end(a, "mirror add all --pool tpl");
     sites.sync(0, "all").unwrap();
     b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
+    // Regression: the copies of an operator's pool went to a tenant.
+    let credentials = b.credentials_file("tenant");
+    ok(b, &format!("user create tenant --role tenant --prefix vms- --out {}", credentials.display()));
+    b.cli(&["mirror", "test", "all"]).unwrap().refused_with(&[Code::PrefixTaken], &["vms-test"]).unwrap();
+    ok(b, "user delete tenant");
     // Regression: the copy of an overlay named the original backing file, which the next point changes.
     for _ in 0..2 {
         ok(b, "mirror test all");
