@@ -28,6 +28,8 @@ pub enum Need {
     Backing(String),
     /// It has only the tables, and another file has the data.
     DataFile,
+    /// It is an overlay in the format QED or VMDK.
+    Unfollowed,
 }
 
 impl Need {
@@ -36,6 +38,7 @@ impl Need {
         match self {
             Self::Backing(path) => format!("its backing file {}", path.escape_debug()),
             Self::DataFile => DATA_FILE.to_owned(),
+            Self::Unfollowed => "its backing file, which XSAN follows only for qcow2".to_owned(),
         }
     }
 }
@@ -44,9 +47,13 @@ impl Need {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoRoom;
 
-/// Whether a volume is a file of a pool, and its name allows an image. The disks of Proxmox are always raw.
+/// Whether a volume is a file of a pool, and its name allows an image. `.raw`, `.iso` and the disks of Proxmox are always raw.
 pub fn may_be_image(volume: &str) -> bool {
     let Some((_, file)) = volume.split_once('/').filter(|(_, file)| !file.is_empty()) else { return false };
+    let live_name = file.split('+').next().unwrap_or(file);
+    if Path::new(live_name).extension().is_some_and(|ending| ending == "raw" || ending == "iso") {
+        return false;
+    }
     let rest =
         file.strip_prefix("vm-").or(file.strip_prefix("base-")).and_then(|rest| rest.split_once("-disk-"));
     !rest.is_some_and(|(guest, disk)| guest.parse::<u32>().is_ok() && disk.parse::<u32>().is_ok())
@@ -92,14 +99,22 @@ pub fn has_data_file(head: &[u8]) -> bool {
     head.starts_with(b"QFI\xfb") && head.len() >= 80 && head[7] >= 3 && head[79] & 4 != 0
 }
 
+/// QED has a feature bit for a backing file, and a sparse VMDK names its parent in the text behind its header.
+fn is_other_overlay(head: &[u8]) -> bool {
+    head.starts_with(b"QED\0") && head.get(16).is_some_and(|features| features & 1 != 0)
+        || head.starts_with(b"KDMV") && String::from_utf8_lossy(head).contains("parentFileNameHint")
+}
+
 /// Reads the header of a volume.
 pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> {
     if disk.size_bytes() == 0 {
         return Ok(None);
     }
-    let head = disk.read(0, SECTOR as usize).await?;
+    let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
     if has_data_file(&head) {
         return Ok(Some(Need::DataFile));
+    } else if is_other_overlay(&head) {
+        return Ok(Some(Need::Unfollowed));
     }
     let is_inside = |(offset, length): &(u64, u64)| offset.saturating_add(*length) <= disk.size_bytes();
     let Some((offset, length)) = name_in(&head).filter(is_inside) else { return Ok(None) };

@@ -89,7 +89,13 @@ async fn base_of(client: &ControlClient, snapshot: &str) -> Result<Option<String
             found => return found.map(|_| Some(base)),
         }
     }
-    Err(incomplete(snapshot, format!("{} is not in its pool; move it there", need.describe())))
+    Err(incomplete(
+        snapshot,
+        match need {
+            Need::Unfollowed => format!("it needs {}", need.describe()),
+            _ => format!("{} is not in its pool; move it there", need.describe()),
+        },
+    ))
 }
 
 /// Takes snapshots at one point in time, also of the backing files. Returns the named ones first.
@@ -163,6 +169,9 @@ pub fn clone<'a>(
                 "it is an overlay, so its clone must be a file of a pool".to_owned(),
             ));
         }
+        for base in &chain[1..] {
+            check_same_tenant(client, (snapshot, name), volume_of(base)).await?;
+        }
         let mut made = Vec::new();
         let result = clone_chain(client, &chain, name, &mut made).await;
         for volume in made.iter().rev() {
@@ -174,6 +183,28 @@ pub fn clone<'a>(
         }
         result
     })
+}
+
+/// Refuses to copy the backing file `base` for a tenant that has both the overlay and its copy, but not that file.
+///
+/// The tenant may have written any name into the header.
+pub(crate) async fn check_same_tenant(
+    client: &ControlClient,
+    (overlay, copy): (&str, &str),
+    base: &str,
+) -> Result<(), TransferError> {
+    let users = match client.list_users().await {
+        Err(error) if error.code() == Code::ClusterOpen => return Ok(()),
+        listed => listed.about("volume", copy)?.users,
+    };
+    let mut rights = users.iter().filter_map(|user| user.rights.as_ref());
+    match rights.find(|one| one.covers(overlay) && one.covers(copy) && !one.covers(base)) {
+        Some(tenant) => Err(incomplete(
+            overlay,
+            format!("the tenant {} would get a copy of its backing file {base}", tenant.prefix),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The snapshots of all files of a disk, the top first.
@@ -197,7 +228,9 @@ async fn chain_of(client: &ControlClient, snapshot: &str) -> Result<Vec<String>,
             None => {
                 return Err(incomplete(
                     snapshot,
-                    format!("its backing file {base} has no snapshot of the same moment"),
+                    format!(
+                        "its backing file {base} has no snapshot of the same moment; if another file had that name then, rename it back"
+                    ),
                 ));
             }
         }

@@ -342,6 +342,24 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         xsan-cli volume export images/fifth out.raw --content-format qcow2 --allow-external-files";
     shell(&cluster, later).succeeded().unwrap();
     assert!(fs::read(&out).unwrap() == expected, "the clone on an earlier snapshot differs");
+
+    for format in ["qed", "vmdk"] {
+        let (base, top) = (file(&format!("base.{format}")), file(&format!("top.{format}")));
+        run_tool("qemu-img", ["create", "-f", format, &base, "1M"]).unwrap();
+        run_tool("qemu-img", ["create", "-f", format, "-b", &base, "-F", format, &top]).unwrap();
+        cluster.run(&format!("snapshot create images/base.{format}@s")).unwrap();
+        let refusal = shell(&cluster, &format!("xsan-cli snapshot create images/top.{format}@s"));
+        refusal.refused_with(&[Code::DiskIncomplete], &["only for qcow2"]).unwrap();
+    }
+    // A guest has written the header of an overlay to its raw disk.
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();
+    let raw =
+        "xsan-cli snapshot create images/disk.raw@s; xsan-cli volume clone images/disk.raw@s images/same.raw";
+    shell(&cluster, raw).succeeded().unwrap();
+    assert!(
+        cluster.content(0, "images/disk.raw", 4096).unwrap()
+            == cluster.content(0, "images/same.raw", 4096).unwrap()
+    );
 }
 
 /// `--overwrite` erased the volume first, so a failure left neither the old data nor the new.

@@ -14,7 +14,7 @@ use super::compare::has_content;
 use super::point::Point;
 use super::repository::Repository;
 use super::restore::{RestoreOptions, find_chain};
-use crate::disk::{backing_name, head_on, pool_of};
+use crate::disk::{backing_name, check_same_tenant, head_on, pool_of};
 use crate::error::backup::BackupError;
 use crate::error::{About, TransferError};
 use crate::job::unblocked;
@@ -114,6 +114,9 @@ impl Planner<'_> {
             }
             let chosen =
                 chosen.ok_or_else(|| BackupError::VolumeExists { volume: backing_name(name, depth) })?;
+            if depth > 0 && chosen != saved {
+                check_same_tenant(self.client, (&top.volume, name), &saved).await?;
+            }
             if depth > 0 {
                 self.monitor.note(format_args!("{name} gets its backing file {saved} as {chosen}"));
             }
