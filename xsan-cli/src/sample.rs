@@ -164,6 +164,7 @@ pub fn volume_status() -> VolumeStatus {
     VolumeStatus {
         guests: Vec::new(),
         own_values: Vec::new(),
+        is_encrypted: false,
         volume: Some(volume()),
         replica_count: 3,
         min_replicas: 2,

@@ -189,6 +189,7 @@ async fn own_values(client: &ControlClient, status: &VolumeStatus) -> Result<Own
         is_every_write: volume.durability() == Durability::EveryWrite
             && policy.durability() != Durability::EveryWrite,
         access: volume.access,
+        is_encrypted: policy.encrypted || status.is_encrypted,
     })
 }
 

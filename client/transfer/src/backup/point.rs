@@ -133,6 +133,8 @@ pub struct OwnValues {
     pub is_every_write: bool,
     /// The number of `Access` in the API.
     pub access: i32,
+    /// Its policy may have another meaning in the cluster of the restore.
+    pub is_encrypted: bool,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

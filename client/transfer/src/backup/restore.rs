@@ -13,11 +13,11 @@ use super::overlays::{Planner, Step};
 use super::point::{Catalog, OwnValues, Point, exists, marking};
 use super::repository::{Place, Repository};
 use super::{buckets, files, guests, source};
-use crate::error::TransferError;
 use crate::error::backup::{BackupError, Damage, RepositoryError};
+use crate::error::{About, TransferError};
 use crate::job::{self, Job, unblocked};
 use crate::monitor::{Meter, Monitor, Stage};
-use crate::properties::{VolumeProperties, has_policy};
+use crate::properties::VolumeProperties;
 use crate::saved::{PointInfo, SourceKind};
 use crate::writer::{Writer, is_incomplete};
 
@@ -321,20 +321,23 @@ async fn mark_reading(
 
 /// Returns the given policy, or else that of the saved volume.
 ///
-/// It must exist. Otherwise the volume would get the values of `default`, and might lose its encryption.
+/// It must exist. Only a given policy may end the encryption of the volume.
 pub async fn choose_policy(
     client: &ControlClient,
     point: &Point,
     given: Option<&String>,
 ) -> Result<Option<String>, TransferError> {
-    let Some(policy) = given.or(point.policy.as_ref()) else { return Ok(None) };
-    if has_policy(client, policy).await? {
-        return Ok(Some(policy.clone()));
-    }
-    let policy = policy.clone();
-    Err(TransferError::Backup(match given {
-        Some(_) => BackupError::PolicyMissing { policy },
-        None => BackupError::SavedPolicyMissing { policy, volume: point.volume.clone() },
+    let (chosen, volume) = (given.or(point.policy.as_ref()), point.volume.clone());
+    let policy = chosen.map_or("default", String::as_str).to_owned();
+    let all = client.list_policies().await.about("policy", &policy)?;
+    let found = all.into_iter().filter_map(|status| status.policy).find(|one| one.name == policy);
+    Err(TransferError::Backup(match (found, given) {
+        (None, Some(_)) => BackupError::PolicyMissing { policy },
+        (None, None) if chosen.is_some() => BackupError::SavedPolicyMissing { policy, volume },
+        (Some(found), None) if point.own_values.is_encrypted && !found.encrypted => {
+            BackupError::PolicyPlain { policy, volume }
+        }
+        _ => return Ok(chosen.cloned()),
     }))
 }
 

@@ -59,6 +59,11 @@ pub enum BackupError {
     PolicyMissing { policy: String },
     #[error("policy {policy}: {} had it, and this cluster lacks it", describe(volume))]
     SavedPolicyMissing { policy: String, volume: String },
+    #[error(
+        "policy {policy}: it does not encrypt, and {} was encrypted; name the policy of the restore with --policy",
+        describe(volume)
+    )]
+    PolicyPlain { policy: String, volume: String },
 }
 
 impl BackupError {
@@ -80,6 +85,7 @@ impl BackupError {
             | Self::PolicyMissing { .. }
             | Self::SavedPolicyMissing { .. } => Code::NotFound,
             Self::Unencrypted { .. } => Code::BackupUnencrypted,
+            Self::PolicyPlain { .. } => Code::ProtectionLowered,
             Self::LostData { .. } => Code::ContentDiffers,
             Self::VolumeExists { .. } => Code::VolumeExists,
             Self::FileSystemExists { .. } | Self::BucketExists { .. } => Code::AlreadyExists,
@@ -108,7 +114,9 @@ impl BackupError {
             | Self::RepositoryInside { name }
             | Self::KeysWritten { name, .. }
             | Self::KeyRestless { name, .. } => format!("bucket {name}"),
-            Self::PolicyMissing { policy } | Self::SavedPolicyMissing { policy, .. } => {
+            Self::PolicyMissing { policy }
+            | Self::SavedPolicyMissing { policy, .. }
+            | Self::PolicyPlain { policy, .. } => {
                 format!("policy {policy}")
             }
         }

@@ -226,6 +226,7 @@ fn volume(state: &ClusterState, volume: &Volume, of_volume: VolumeState) -> prot
         absent_clients: state.clients().absent(volume).map(|client| state.describe_client(client)).collect(),
         policy_is_label: state.has_label(volume),
         own_values: state.own_values(volume.id),
+        is_encrypted: pool.encrypted,
         home: pool.home.and_then(|node| Some(state.map().nodes.get(&node)?.name.clone())).unwrap_or_default(),
         used_bytes: None,
         saved_bytes: None,

@@ -102,4 +102,22 @@ fn encrypted_data_reaches_a_repository_unencrypted_only_on_request() {
     assert_eq!(repository.run(&cluster, "create open vm --allow-unencrypted")[1]["is_encrypted"], false);
     repository.run(&cluster, "schedule create all vm photos/ --node node-001 --allow-unencrypted --replace");
     repository.run(&cluster, "schedule run all");
+
+    // Regression: a clone whose policy was gone got a plain backup, and a plain policy of the saved name took the restore.
+    let replace = "xsan-cli policy create gone --replica-count 1 --encrypted --snapshots 1d:1
+        xsan-cli volume create db --size 4MiB --policy gone";
+    shell(&cluster, replace).succeeded().unwrap();
+    cluster.fill(0, "db", 4096, 1).unwrap();
+    repository.run(&cluster, &format!("create db --key-file {key}"));
+    let replace = "until xsan-cli snapshot list db | grep -q auto-; do sleep 0.1; done
+        xsan-cli volume delete db --yes; xsan-cli policy delete gone --yes; xsan-cli policy create gone --replica-count 1
+        xsan-cli volume clone $(xsan-cli snapshot list db | grep -o '^db+[^ ]*') back";
+    shell(&cluster, replace).succeeded().unwrap();
+    refusal("create back");
+    let restore = format!("restore db --key-file {key}");
+    repository
+        .run_under(&[], &cluster, &restore)
+        .refused_with(&[Code::ProtectionLowered], &["--policy"])
+        .unwrap();
+    repository.run(&cluster, &format!("{restore} --policy secret"));
 }

@@ -224,9 +224,10 @@ impl<'a> Prepared<'a> {
         }
         let policies = self.client.list_policies().await?.into_iter().filter_map(|status| status.policy);
         let encrypted = Vec::from_iter(policies.filter(|policy| policy.encrypted).map(|policy| policy.name));
-        for source in set.iter().filter(|source| !encrypted.is_empty() && source::guest(source).is_none()) {
-            let volume = source::status(self.client, source).await?.volume;
-            if volume.is_some_and(|volume| encrypted.contains(&volume.policy)) {
+        for source in set.iter().filter(|source| source::guest(source).is_none()) {
+            // A clone keeps the stores of its origin, even if that policy is gone.
+            let status = source::status(self.client, source).await?;
+            if status.is_encrypted || status.volume.is_some_and(|volume| encrypted.contains(&volume.policy)) {
                 return Err(BackupError::Unencrypted { volume: source.clone() }.into());
             }
         }
