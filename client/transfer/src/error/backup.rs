@@ -59,10 +59,10 @@ pub enum BackupError {
     PolicyMissing { policy: String },
     #[error("policy {policy}: {} had it, and this cluster lacks it", describe(volume))]
     SavedPolicyMissing { policy: String, volume: String },
-    #[error(
-        "policy {policy}: it does not encrypt, and {} was encrypted; name the policy of the restore with --policy",
-        describe(volume)
-    )]
+    #[error("{}", xsan_protocol::health::with_remedy(
+        &format!("policy {policy}: it does not encrypt, and {} was encrypted", describe(volume)),
+        "name the policy of the restore with --policy",
+    ))]
     PolicyPlain { policy: String, volume: String },
 }
 

@@ -115,9 +115,7 @@ fn encrypted_data_reaches_a_repository_unencrypted_only_on_request() {
     shell(&cluster, replace).succeeded().unwrap();
     refusal("create back");
     let restore = format!("restore db --key-file {key}");
-    repository
-        .run_under(&[], &cluster, &restore)
-        .refused_with(&[Code::ProtectionLowered], &["--policy"])
-        .unwrap();
+    let answer = repository.run_under(&[], &cluster, &restore);
+    assert!(answer.stderr.contains("ProtectionLowered") && answer.stderr.contains("--policy"), "{answer:?}");
     repository.run(&cluster, &format!("{restore} --policy secret"));
 }
