@@ -180,7 +180,8 @@ impl ClusterState {
             touched.volumes.insert(id);
         }
         if self.map.volumes[&id].access == Access::Exclusive {
-            self.clients.outdate_other_owners(&self.map.volumes[&id], owner, touched);
+            let level = self.feature_level();
+            self.clients.outdate_other_owners(&self.map.volumes[&id], owner, level, touched);
         }
         let volume = self.map.volumes.get_mut(&id).expect("found above");
         if let Some(token) = token {

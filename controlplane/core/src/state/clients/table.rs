@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, NodeId, VolumeId};
 use xsan_formats::map::{ClusterMap, Volume};
 use xsan_formats::proto::volume_client::Standing;
@@ -107,12 +108,10 @@ impl Clients {
     pub(in crate::state) fn outdate_writers(
         &mut self,
         volume: &Volume,
-        mut former: Vec<VolumeClient>,
+        former: Vec<VolumeClient>,
         touched: &mut Touched,
     ) {
         self.forget(volume.id, |client| former.contains(client), touched);
-        // As for an exclusive volume, the host of a fenced writer may take the volume back after a failover.
-        former.retain(|client| client.standing() != Standing::Fenced || client.run != 0);
         self.outdate(volume, former, touched);
     }
 
@@ -185,16 +184,19 @@ impl Clients {
 
     /// Called when an owner opens an exclusive volume.
     ///
-    /// A fenced owner whose process is unknown may open it again later: its host takes it back after a failover.
+    /// Below feature level `SAFE_DEFAULTS`, a fenced owner whose process is unknown may open it again later.
     pub(in crate::state) fn outdate_other_owners(
         &mut self,
         volume: &Volume,
         owner: &str,
+        level: FeatureLevel,
         touched: &mut Touched,
     ) {
         let (own, mut others): (Vec<_>, Vec<_>) =
             self.of(volume.id).iter().cloned().partition(|client| client.owner == owner);
-        others.retain(|client| client.standing() != Standing::Fenced || client.run != 0);
+        if level < FeatureLevel::SAFE_DEFAULTS {
+            others.retain(|client| client.standing() != Standing::Fenced || client.run != 0);
+        }
         self.outdate(volume, others, touched);
         touched.volumes.extend(self.by_volume.set(volume.id, own));
     }

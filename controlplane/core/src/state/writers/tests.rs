@@ -97,7 +97,7 @@ fn the_claim_of_an_open_fences_the_absent_writer_of_a_dead_node() {
     let mut state = cluster();
     let first = writer(&state, 1, "10.0.0.7", 5);
     let token = first.client.as_ref().unwrap().token;
-    state.apply(&Command::AddClient(first));
+    state.apply(&Command::AddClient(first.clone()));
     fence(&mut state, 1, token);
     state.apply(&Command::Open(Open {
         volume: "vm".into(),
@@ -109,6 +109,8 @@ fn the_claim_of_an_open_fences_the_absent_writer_of_a_dead_node() {
     assert_eq!(state.claims().len(), 1);
     fence(&mut state, 1, token);
     assert_eq!(write(&mut state, 2, "10.0.0.8", 6), None);
+    // Regression: it came back with its node, and wrote from its old caches over the data of its successor.
+    assert!(state.check_not_outdated("vm", first.client.as_ref().unwrap()).is_err());
 }
 
 #[test]
