@@ -34,6 +34,8 @@ struct Arguments {
     /// Only prepare the data directory, as `xsan-node --restore` describes.
     #[arg(long, conflicts_with = "recover")]
     restore: Option<PathBuf>,
+    #[arg(long, requires = "restore")]
+    accept_missing_data: bool,
     #[arg(long)]
     yes: bool,
     /// Only check the stores that this start of xsan-node would give up.
@@ -108,7 +110,9 @@ pub fn main() -> ExitCode {
         runtime.map_err(Failure::from).and_then(|runtime| match (&arguments.restore, arguments.recover) {
             _ if arguments.check_devices => Ok(recovery::devices::check(&config, arguments.lose_only_copy)?),
             _ if arguments.note_departure => Ok(recovery::devices::note_departure(&config)?),
-            (Some(file), _) => Ok(recovery::reseed::run(config, file, arguments.yes)?),
+            (Some(file), _) => {
+                Ok(recovery::reseed::run(config, file, arguments.yes, arguments.accept_missing_data)?)
+            }
             (_, true) => Ok(runtime.block_on(recovery::run(
                 config,
                 arguments.join_address,

@@ -66,6 +66,9 @@ pub struct Args {
     /// The cluster serves when all its nodes are restored from the same file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["init_cluster", "join_cluster", "force_format"])]
     pub restore: Option<PathBuf>,
+    /// With --restore: take the file although data was deleted or has moved since. Such data then reads as zeroes, or as a later state
+    #[arg(long, requires = "restore")]
+    pub accept_missing_data: bool,
     /// With --recover or --restore: do not ask
     #[arg(long, short, requires = "asks")]
     pub yes: bool,

@@ -133,7 +133,7 @@ async fn run(args: &Args) -> Result<(), NodeError> {
     let backup = args.restore.as_ref().filter(|_| !recover::has_log(&config.cluster.data_dir));
     if let Some(file) = backup {
         let restored = tokio::select! {
-            restored = recover::restore([&control.path, &data.path], &config, file, args.yes) => Some(restored),
+            restored = recover::restore([&control.path, &data.path], &config, file, args) => Some(restored),
             () = signals.stop() => None,
         };
         if !matches!(restored, Some(Ok(()))) {

@@ -67,7 +67,7 @@ pub async fn restore(
     programs: [&Path; 2],
     config: &NodeConfig,
     file: &Path,
-    yes: bool,
+    args: &Args,
 ) -> Result<(), NodeError> {
     let [control, data] = programs;
     step(data, config, "the restore", ["--inventory".into(), file.into()]).await.inspect_err(|_| {
@@ -75,7 +75,9 @@ pub async fn restore(
             "note: check that --node-id names the node that had these devices, and format none of them",
         );
     })?;
-    let options = ["--restore".into(), file.into()].into_iter().chain(yes.then(|| "--yes".into()));
+    let flags = [args.yes.then_some("--yes"), args.accept_missing_data.then_some("--accept-missing-data")];
+    let options =
+        ["--restore".into(), file.into()].into_iter().chain(flags.into_iter().flatten().map(Into::into));
     step(control, config, "the restore", options).await
 }
 

@@ -33,8 +33,8 @@ use xsan_trust::{Directory, Key};
 use super::{RecoveryError, confirm, names};
 use crate::node::{NodeError, Settings};
 
-/// Reseeds this node from the file at `path`.
-pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryError> {
+/// Reseeds this node from the file at `path`. `accepts_missing`: also if data has left the devices since.
+pub fn run(config: NodeConfig, path: &Path, yes: bool, accepts_missing: bool) -> Result<(), RecoveryError> {
     let (own, settings) = (config.numeric_id, Settings::new(config));
     let unusable = |problem: &dyn std::fmt::Display| RecoveryError::Backup {
         path: path.into(),
@@ -56,11 +56,16 @@ pub fn run(config: NodeConfig, path: &Path, yes: bool) -> Result<(), RecoveryErr
     } else if let Some(change) = state.first_later_change(own, &inventory) {
         return Err(RecoveryError::BackupOutdated { path: path.into(), change });
     }
+    let has_data_left = state.has_data_left(&inventory);
+    if has_data_left && !accepts_missing {
+        let change = "data was deleted, or has moved to other devices (without a newer file, --accept-missing-data takes this one)";
+        return Err(RecoveryError::BackupOutdated { path: path.into(), change: change.to_owned() });
+    }
     let nodes =
         BTreeSet::from_iter(backup.nodes().filter_map(|record| Some(NodeId(record.node.as_ref()?.id))));
     let key = backup.node_keys.get(&own.0);
     let key = key.map(|key| Key::from_pem(key).ok_or_else(|| unusable(&"has a damaged key"))).transpose()?;
-    output::notes(describe(&backup, &state, &nodes) + &describe_dead(&state, own, &inventory));
+    output::notes(describe(&backup, &state, &nodes, has_data_left) + &describe_dead(&state, own, &inventory));
     if !yes && !confirm("Restore this node? [y/N] ") {
         return Err(RecoveryError::NotConfirmed);
     }
@@ -113,16 +118,21 @@ fn describe_dead(state: &ClusterState, own: NodeId, inventory: &Inventory) -> St
     text
 }
 
-fn describe(backup: &StateBackup, state: &ClusterState, nodes: &BTreeSet<NodeId>) -> String {
+fn describe(
+    backup: &StateBackup,
+    state: &ClusterState,
+    nodes: &BTreeSet<NodeId>,
+    has_data_left: bool,
+) -> String {
     let age = (UNIX_EPOCH + Duration::from_millis(backup.created_unix_ms)).elapsed().unwrap_or_default();
+    let verdict = if has_data_left { "LACK DATA of" } else { "agree with" };
     let mut lines = vec![
-        format!("The devices agree with this backup of cluster {}, which is {} minutes old.", state.map().cluster_id, age.as_secs() / 60),
+        format!("The devices {verdict} this backup of cluster {}, which is {} minutes old.", state.map().cluster_id, age.as_secs() / 60),
         format!("The cluster serves when all these nodes run, each restored from this very file: {}.", names(state, nodes.iter().copied())),
-        "Volumes and snapshots that were deleted after the backup return without their data.".to_owned(),
         "Users and keys that were deleted after it work again, and later buckets, users and keys are missing.".to_owned(),
     ];
-    if state.feature_level() < FeatureLevel::SAFE_DEFAULTS {
-        lines.push("If a node has joined after the backup, the data that has moved to it is missing, and may read as zeroes.".to_owned());
+    if has_data_left || state.feature_level() < FeatureLevel::SAFE_DEFAULTS {
+        lines.push("Data that was deleted, cut off or moved after the backup may read as zeroes. A deleted snapshot may read as a later one.".to_owned());
     }
     if state.feature_level() >= FeatureLevel::GUARDS {
         let volumes = state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());

@@ -14,7 +14,7 @@ use std::ops::Bound;
 use imbl::ordmap::DiffItem;
 use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
-use xsan_formats::ids::{Epoch, GroupId, Lineage, NodeId, PoolId, StoreId};
+use xsan_formats::ids::{Epoch, GroupId, Lineage, MapVersion, NodeId, PoolId, StoreId};
 use xsan_formats::map::ClusterMap;
 use xsan_formats::proto::UsageRequest;
 
@@ -83,6 +83,8 @@ pub struct Driver {
     closed: BTreeSet<StoreId>,
     /// The map whose policies the stores have.
     map: ClusterMap,
+    /// The last map that has taken data from all stores. See `note_departure`.
+    departure: MapVersion,
     /// Stores that a clean stop still waits for.
     stopping: BTreeSet<StoreId>,
     /// These lists are empty between calls. They only keep their memory.
@@ -118,6 +120,7 @@ impl Driver {
             failed: BTreeSet::new(),
             closed: BTreeSet::new(),
             map: ClusterMap::default(),
+            departure: MapVersion(0),
             stopping: BTreeSet::new(),
             actions: Vec::new(),
             events: Vec::new(),
@@ -169,17 +172,22 @@ impl Driver {
             store.expect_cold_data(has_codes(map));
             store.expect_partial_units(map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         }
+        if map.feature_level >= FeatureLevel::SAFE_DEFAULTS {
+            let mut changes = map.volumes.changes_since(&self.map.volumes);
+            let has_lost = changes.any(|(old, new)| {
+                old.is_some_and(|old| new.is_none_or(|new| new.size_bytes < old.size_bytes))
+            });
+            let versions = map.moves.values().map(|one| one.since).chain(has_lost.then_some(map.version));
+            self.departure = versions.fold(self.departure, MapVersion::max);
+        }
         self.map = map.clone();
-        self.note_moves();
+        self.note_departure();
     }
 
-    /// A move deletes its volumes' data here, and may write it only to other stores.
-    fn note_moves(&mut self) {
-        if !self.map.moves.is_empty()
-            && self.map.feature_level >= FeatureLevel::SAFE_DEFAULTS
-            && let Some(since) = self.map.moves.values().map(|one| one.since).max()
-        {
-            self.stores.0.values_mut().for_each(|store| store.maybe_note_departure(since));
+    /// A move, a deletion and a shrink take data away. With an older map, a deleted snapshot would even read that of the next one.
+    fn note_departure(&mut self) {
+        if self.departure > MapVersion(0) {
+            self.stores.0.values_mut().for_each(|store| store.maybe_note_departure(self.departure));
         }
     }
 
@@ -298,7 +306,7 @@ impl Driver {
     pub fn on_tick(&mut self, now_ns: u64, out: &mut Vec<Output>) {
         self.stores.0.values_mut().for_each(|store| store.tick(now_ns));
         // A full journal may have refused the note.
-        self.note_moves();
+        self.note_departure();
         self.call(now_ns, out, |replication, stores, now, out| replication.on_tick(now, stores, out));
     }
 

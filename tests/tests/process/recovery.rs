@@ -438,8 +438,33 @@ fn a_backup_is_refused_after_data_has_moved_to_a_node_that_it_lacks() {
     lose_directories(&mut cluster);
 
     let refusal = Answer::of(&mut cluster.node(0).restore_command(&old)).unwrap();
-    refusal.refused_with(&[Code::RecoveryRefused], &["data has moved from them"]).unwrap();
+    refusal.refused_with(&[Code::RecoveryRefused], &["has moved to other devices"]).unwrap();
     (0..2).for_each(|index| begin_restore(&mut cluster, index, &new));
     (0..2).for_each(|index| cluster.node_mut(index).wait_ready(1).unwrap());
     assert!(cluster.content(0, "vm", content.len()).unwrap() == content);
+}
+
+/// Regression: a snapshot that was deleted after the backup came back with the content of the next one.
+#[test]
+fn a_backup_is_refused_after_a_deletion_unless_that_is_accepted() {
+    let mut cluster = Cluster::start_small(1).unwrap();
+    let backup = cluster.directory().join("cluster.backup");
+    cluster.create_volume("vm", "4MiB", 1).unwrap();
+    let contents = [1, 2].map(|seed| {
+        let content = cluster.fill(0, "vm", 4 << 20, seed).unwrap();
+        cluster.run(&format!("snapshot create vm@{seed}")).unwrap();
+        content
+    });
+    cluster.run(&format!("cluster backup {}", backup.display())).unwrap();
+    cluster.run("snapshot delete vm@1 --yes").unwrap();
+    cluster.wait_at_rest().unwrap();
+    assert!(cluster.content(0, "vm@2", 4 << 20).unwrap() == contents[1]);
+    lose_directories(&mut cluster);
+
+    let mut restore = cluster.node(0).restore_command(&backup);
+    let refusal = Answer::of(&mut restore).unwrap();
+    refusal.refused_with(&[Code::RecoveryRefused], &["data was deleted", "--accept-missing-data"]).unwrap();
+    cluster.node_mut(0).start_command(restore.arg("--accept-missing-data")).unwrap();
+    cluster.node_mut(0).wait_ready(1).unwrap();
+    assert!(cluster.content(0, "vm", 4 << 20).unwrap() == contents[1]);
 }

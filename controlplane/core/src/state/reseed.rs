@@ -120,10 +120,13 @@ impl ClusterState {
                 })
             })
         };
+        layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups)
+    }
+
+    /// Whether a later move, deletion or shrink has taken data from these devices.
+    pub fn has_data_left(&self, inventory: &Inventory) -> bool {
         let saved_at = self.map.version.0.saturating_sub(Self::VERSIONS_SKIPPED);
-        let has_left = inventory.stores.iter().any(|store| store.last_departure > saved_at);
-        let change = layers.into_iter().find_map(|layer| self.later_change_of(layer)).or_else(of_groups);
-        change.or_else(|| has_left.then(|| "data has moved from them to other devices".to_owned()))
+        inventory.stores.iter().any(|store| store.last_departure > saved_at)
     }
 
     fn later_change_of(&self, found: &LayerEnd) -> Option<String> {
@@ -195,10 +198,10 @@ mod tests {
             (None, vec![])
         );
         assert_eq!(state.unlisted_devices(node, &Inventory::default()).len(), 1);
-        let mut emptied = same;
+        let mut emptied = same.clone();
         emptied.stores[0].last_departure += 1;
+        assert_eq!([&same, &emptied].map(|inventory| state.has_data_left(inventory)), [false, true]);
         for (newer, expected) in [
-            (emptied, "has moved from them"),
             (inventory(last, group, 1), "later failure"),
             (inventory(last, foreign, 0), "moved here"),
             (inventory(LayerEnd { lineage: state.map().lineage_end.0, ..last }, group, 0), "was created"),
