@@ -94,7 +94,7 @@ pub enum DiskError {
 impl DiskError {
     /// Whether the server has answered a request with this error, so that the connection still works.
     pub fn is_answer(&self) -> bool {
-        matches!(self, Self::Request(_)) || self.code().is_loss()
+        matches!(self, Self::Request(_)) || self.code().is_loss() || self.code() == Code::VolumeAttached
     }
 
     /// Whether the node may have found too few replicas for a request that failed after `waited`.
@@ -122,11 +122,12 @@ fn numbered(text: &str) -> Option<(Code, &str)> {
     Some((Code::from_number(head.split(' ').next()?.parse().ok()?)?, rest))
 }
 
-/// The message of an error chunk, which follows its length, if it reports lost data.
+/// The message of an error chunk, which follows its length, if it reports lost data or another writer.
 fn loss_of(bytes: &[u8]) -> Option<String> {
     let (length, rest) = bytes.split_first_chunk()?;
     let text = str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
-    numbered(text)?.0.is_loss().then(|| text.to_owned())
+    let code = numbered(text)?.0;
+    (code.is_loss() || code == Code::VolumeAttached).then(|| text.to_owned())
 }
 
 const fn code_of(errno: u32) -> Code {
