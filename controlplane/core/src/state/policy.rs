@@ -27,6 +27,7 @@ use super::command::{DeletePolicy, NewVolume, Reply, SetPolicy};
 use super::copies::REPLICAS_SAFE;
 use super::error::StateError;
 use super::limits::{changed_limits, with_own};
+use super::uses::Intent;
 use super::{ClusterState, Touched, VolumePrivate, check_name};
 pub(super) use table::DEFAULT;
 pub use table::{Policies, is_built_in};
@@ -197,6 +198,9 @@ impl ClusterState {
         command: &SetPolicy,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
+        if let Some(volume) = self.map.volumes.get(&VolumeId(command.volume)) {
+            self.admit_if_retired(volume, Intent::Rename)?;
+        }
         if command.replica_count != 0 && self.feature_level() >= FeatureLevel::OWN_COUNTS {
             return self.set_replica_count(command, touched);
         }
