@@ -46,7 +46,20 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
         );
     }
     let mut by_policy = BTreeMap::<&str, BTreeSet<String>>::new();
-    for volume in state.short_of_replicas() {
+    let (growing, staying): (Vec<_>, Vec<_>) =
+        state.short_of_replicas().partition(|volume| state.awaits_third_replica(volume.id));
+    if !growing.is_empty() {
+        let names = BTreeSet::from_iter(growing.iter().map(|volume| volume_label(&volume.name)));
+        add(
+            "third replicas".to_owned(),
+            format!(
+                "{} wait for theirs: one moves at a time, and only if its data fits",
+                shortened(names.into_iter().collect())
+            ),
+            "wait while xsan-cli task list shows a move; otherwise add devices, or delete data".to_owned(),
+        );
+    }
+    for volume in staying {
         by_policy.entry(&volume.policy).or_default().insert(volume_label(&volume.name));
     }
     for (policy, names) in by_policy {
