@@ -464,7 +464,8 @@ fn a_backup_is_refused_after_a_deletion_unless_that_is_accepted() {
     let mut restore = cluster.node(0).restore_command(&backup);
     let refusal = Answer::of(&mut restore).unwrap();
     refusal.refused_with(&[Code::RecoveryRefused], &["data was deleted", "--accept-missing-data"]).unwrap();
-    cluster.node_mut(0).start_command(restore.arg("--accept-missing-data")).unwrap();
+    restore.arg("--accept-missing-data");
+    cluster.node_mut(0).start(restore).unwrap();
     cluster.node_mut(0).wait_ready(1).unwrap();
     assert!(cluster.content(0, "vm", 4 << 20).unwrap() == contents[1]);
 }
