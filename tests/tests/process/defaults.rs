@@ -87,13 +87,13 @@ fn one_host_writes_to_a_volume_also_during_a_migration() {
     assert!(qemu_io(&second.uri("vm"), "read -P 7 0 4k") && qemu_io(&first.uri("vm"), "write -P 7 4k 4k"));
     assert!(!qemu_io(&second.uri("vm"), "write -P 8 0 4k"));
     assert!(cluster.node(2).log_text().unwrap().contains("that is node-002"));
-    let refusal = crate::images::shell(&cluster, "echo 'volume write vm 0 hello' | xsan-cli shell");
-    assert!(refusal.stderr.contains("error 306") && refusal.stderr.contains("node-002"), "{refusal:?}");
     drop(writer);
     assert!(qemu_io(&second.uri("vm"), "write -P 8 0 4k"), "a reader has kept the right of its host");
 
     let mut source = connect("vm~web");
     source.write(0, &PAGE).unwrap();
+    let refusal = crate::images::shell(&cluster, "echo 'volume write vm 0 hello' | xsan-cli shell");
+    assert!(refusal.stderr.contains("error 306") && refusal.stderr.contains("web"), "{refusal:?}");
     assert!(qemu_io(&second.uri("vm~web"), "write -P 9 0 4k"), "the name joins both hosts");
     cluster.kill_node(1).unwrap();
     assert!(qemu_io(&second.uri("vm"), "write -P 7 0 4k"), "a dead node has kept its writer");

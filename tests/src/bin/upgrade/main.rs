@@ -156,10 +156,15 @@ impl Upgrade {
     /// Upgrades all nodes, and kills one while the volume moves to more groups.
     fn grow(mut self) -> Result<()> {
         (0..NODES).try_for_each(|index| self.restart(index, Release::New))?;
+        let before = self.cluster.control().map()?;
         self.cluster.run("cluster upgrade finish --stay-open")?;
-        if self.cluster.control().map()?.groups.len() == 1024 {
+        // Since 0.5.0, the volume may have a home, whose pool does not grow.
+        if let Some(pool) = before.pools.iter().find(|pool| pool.group_count == 1024 || pool.home != 0) {
             self.wait_operations()?;
-            self.say("the earlier release has given the pool 1024 groups already");
+            self.say(format!(
+                "the earlier release has given the pool its {} groups already",
+                pool.group_count
+            ));
             return self.verify();
         }
         self.cluster.wait_finding("GROUP_COUNT_CHANGE", "needs 1024 groups in place of 256", true)?;
