@@ -140,8 +140,8 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
                 return refuse(problem, ALONE);
             }
             let remedy = format!(
-                "first run xsan-cli snapshot rollback {}, unless another overlay needs that file as it is; \
-                 else make a new disk with xsan-cli volume clone",
+                "make a new disk with xsan-cli volume clone; xsan-cli snapshot rollback {} also lets this command pass, \
+                 but CORRUPTS every other overlay on that file",
                 then.name
             );
             return refuse(
