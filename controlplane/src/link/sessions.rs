@@ -226,7 +226,12 @@ impl LinkServer {
     pub(super) async fn admit(&self, guest: proto::AdmitGuest) -> Body {
         let admitted = async {
             let opener = Opener::new(guest.pid, self.owner(""));
-            self.guests.admit(self.handle.for_real().await, VolumeId(guest.volume), &opener).await?;
+            let (id, state) = (VolumeId(guest.volume), self.handle.state());
+            let name = state.map().volumes.get(&id).map_or("", |volume| &volume.name);
+            // A hold would count as proof that the disk was given. The open decides later: libvirt lists a new disk only then.
+            if !guest.is_unprivileged || self.guests.check_given(name, &opener).await.is_ok() {
+                self.guests.admit(self.handle.for_real().await, id, &opener).await?;
+            }
             Ok(Body::GuestAdmitted(proto::GuestAdmitted {}))
         };
         answer_by(Instant::now() + OPEN_WAIT, &guest.volume.to_string(), || true, admitted).await

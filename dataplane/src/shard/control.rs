@@ -207,11 +207,13 @@ impl Control {
                     None => self.refused(request_id, Code::VolumeNotFound.into()),
                 };
             }
-            Message::Admit { number, volume, pid } => {
+            Message::Admit { number, volume, opener: Opener { pid, is_unprivileged, .. } } => {
                 let request_id = self.number();
                 self.admissions.insert(request_id, (from, number));
-                return self
-                    .request(request_id, Body::AdmitGuest(proto::AdmitGuest { volume: volume.0, pid }));
+                return self.request(
+                    request_id,
+                    Body::AdmitGuest(proto::AdmitGuest { volume: volume.0, pid, is_unprivileged }),
+                );
             }
             Message::Close(volume) => self.close(volume),
             Message::Swept(number) => return self.swept(number),

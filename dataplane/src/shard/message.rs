@@ -64,7 +64,7 @@ pub enum Message {
     Admit {
         number: u64,
         volume: VolumeId,
-        pid: u32,
+        opener: Opener,
     },
     Admitted {
         number: u64,

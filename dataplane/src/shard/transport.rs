@@ -106,9 +106,9 @@ impl Transport for ShardTransport {
         self.handle.push(Event::SendMessage(ShardIndex(0), ended));
     }
 
-    fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()> {
+    fn admit_guest(&self, volume: VolumeId, opener: Opener) -> Decision<()> {
         let (number, call) = self.admissions.start(());
-        self.handle.push(Event::SendMessage(ShardIndex(0), Message::Admit { number, volume, pid }));
+        self.handle.push(Event::SendMessage(ShardIndex(0), Message::Admit { number, volume, opener }));
         Box::pin(async { monoio::time::timeout(ADMISSION_WAIT, call).await.unwrap_or(Err(Code::Timeout))? })
     }
 

@@ -94,7 +94,7 @@ pub trait Transport {
     fn begin_writing(&self, volume: VolumeId, opener: Opener) -> Decision<()>;
     fn end_writing(&self, volume: VolumeId, owner: &str);
     /// Asks the control plane whether a process may connect to the volume's socket for virtual machines.
-    fn admit_guest(&self, volume: VolumeId, pid: u32) -> Decision<()>;
+    fn admit_guest(&self, volume: VolumeId, opener: Opener) -> Decision<()>;
     fn close(&self, volume: VolumeId);
     fn now_ns(&self) -> u64;
     /// Whether the node's lease is valid.
@@ -698,11 +698,11 @@ impl Volumes for VolumeClient {
         self.transport.end_writing(volume, owner);
     }
 
-    async fn admit_guest(&self, volume: VolumeId, pid: u32) -> Result<(), Refusal> {
+    async fn admit_guest(&self, volume: VolumeId, opener: Opener) -> Result<(), Refusal> {
         if self.transport.map().feature_level < FeatureLevel::HOLDS {
             return Ok(());
         }
-        match self.transport.admit_guest(volume, pid).await {
+        match self.transport.admit_guest(volume, opener).await {
             Err(refusal) if refusal.code == Code::VolumeAttached => Err(refusal),
             _ => Ok(()),
         }

@@ -287,11 +287,11 @@ pub trait Volumes: Clone + 'static {
 
     fn end_writing(&self, _volume: VolumeId, _owner: &str) {}
 
-    /// Asks whether the process `pid` may connect to the volume's socket for virtual machines.
+    /// Asks whether a process may connect to the volume's socket for virtual machines.
     ///
     /// # Errors
     /// 306 `VolumeAttached`. Any other problem admits the process, and `open` decides later.
-    fn admit_guest(&self, _volume: VolumeId, _pid: u32) -> impl Future<Output = Result<(), Refusal>> {
+    fn admit_guest(&self, _volume: VolumeId, _opener: Opener) -> impl Future<Output = Result<(), Refusal>> {
         async { Ok(()) }
     }
 

@@ -200,21 +200,23 @@ fn a_local_user_opens_only_what_it_was_given() {
         .unwrap();
     assert!(opened.stdout.contains("xsan-cli vm attach"), "{opened:?}");
 
-    // Any process can have the command line of a guest.
+    // Any process can have the command line of a guest. Its connection to a vhost-user socket gave it a hold, and so the volume.
+    let path = cluster.cli_json(&["vm", "socket", "foreign"]).unwrap()["path"].as_str().unwrap().to_owned();
     let uuid = libvirt.virsh(&["domuuid", "web"]).unwrap();
     let forged = cluster.directory().join("qemu-system-x86_64");
     std::os::unix::fs::symlink("/usr/bin/python3", &forged).unwrap();
     let script = format!(
-        "import socket, struct\ns = socket.socket(socket.AF_UNIX); s.connect('{}'); s.recv(18, socket.MSG_WAITALL)\n\
-         s.send(struct.pack('>I8sII', 3, b'IHAVEOPT', 7, 13) + struct.pack('>I7sH', 7, b'plugged', 0)); print(s.recv(4096))",
+        "import socket, struct\n\
+         v = socket.socket(socket.AF_UNIX); v.connect('{path}'); v.send(struct.pack('<III', 1, 1, 0)); assert v.recv(20)\n\
+         for name in [b'plugged', b'foreign']: s = socket.socket(socket.AF_UNIX); s.connect('{}'); s.recv(18, socket.MSG_WAITALL); \
+         s.send(struct.pack('>I8sII', 3, b'IHAVEOPT', 7, 13) + struct.pack('>I7sH', 7, name, 0)); print(s.recv(4096))",
         cluster.node(0).data_dir.join("nbd.sock").display()
     );
     let line =
         [forged.to_str().unwrap(), "-c", &script, "-name", "guest=web,debug-threads=on", "-uuid", &uuid];
     let answer = Answer::of(&mut as_nobody("kvm", &line)).unwrap();
-    assert!(answer.stdout.contains("131 Denied"), "{answer:?}");
+    assert_eq!(answer.stdout.matches("131 Denied").count(), 2, "{answer:?}");
 
-    let path = cluster.cli_json(&["vm", "socket", "foreign"]).unwrap()["path"].as_str().unwrap().to_owned();
     let connect = move || {
         // Only this thread becomes `nobody`. It keeps the right to reach the files of the test.
         rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::from_raw(65_534), Uid::ROOT).unwrap();

@@ -167,16 +167,19 @@ impl<V: Volumes> Device<V> {
 
     /// Asks whether the front end may use the volume. Returns `None` if the connection ends first.
     pub async fn admission(&self) -> Option<Result<(), Refusal>> {
-        self.ended.unless_set(self.volumes.admit_guest(self.volume, self.connection.pid)).await
+        self.ended.unless_set(self.volumes.admit_guest(self.volume, self.opener())).await
+    }
+
+    fn opener(&self) -> Opener {
+        let Connection { pid, is_unprivileged, .. } = *self.connection;
+        Opener { pid, is_unprivileged, ..Opener::default() }
     }
 
     /// Makes one attempt to open the volume. Fails without a refusal if another front end of the socket has it.
     async fn try_open(&self, export: &Export) -> Result<Opened<V>, Option<Refusal>> {
         // The control plane takes all clients of this host for one owner.
         let entry = self.connection.enter(export.is_exclusive).ok_or(None)?;
-        let Connection { pid, is_unprivileged, .. } = *self.connection;
-        let opener = Opener { pid, is_unprivileged, ..Opener::default() };
-        let attachment = Attachment::open(&self.volumes, &export.name, opener).await.map_err(Some)?;
+        let attachment = Attachment::open(&self.volumes, &export.name, self.opener()).await.map_err(Some)?;
         // Its queues run on several shards, so the disk counts as a writer from its start.
         if self.volumes.present(self.volume).is_some_and(|present| present.has_one_writer) {
             attachment.begin_writing().await.map_err(Some)?;

@@ -130,11 +130,15 @@ fn requests_carry_the_pid_and_refusals_their_message() {
     let opener = Opener { pid: 77, ..Opener::default() };
     control.on_message(SHARD, Message::Open { number: 5, name: "vm".into(), opener });
     for number in [6, 7] {
-        control.on_message(SHARD, Message::Admit { number, volume: VolumeId(7), pid: 78 });
+        let opener = Opener { pid: 78, is_unprivileged: true, ..Opener::default() };
+        control.on_message(SHARD, Message::Admit { number, volume: VolumeId(7), opener });
     }
     let sent = link.take();
     assert!(matches!(&sent[0].body, Some(Body::OpenVolume(open)) if open.pid == 77));
-    assert_eq!(sent[1].body, Some(Body::AdmitGuest(proto::AdmitGuest { volume: 7, pid: 78 })));
+    assert_eq!(
+        sent[1].body,
+        Some(Body::AdmitGuest(proto::AdmitGuest { volume: 7, pid: 78, is_unprivileged: true }))
+    );
     let mut answer = |event| {
         let Outcome::Messages(mut messages) = control.on_link(event) else {
             panic!("no shard got an answer")

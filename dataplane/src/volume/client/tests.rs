@@ -118,7 +118,7 @@ impl Transport for FakeTransport {
 
     fn end_writing(&self, _: VolumeId, _: &str) {}
 
-    fn admit_guest(&self, _: VolumeId, _: u32) -> Decision<()> {
+    fn admit_guest(&self, _: VolumeId, _: Opener) -> Decision<()> {
         Box::pin(async { Ok(()) })
     }
 
