@@ -11,6 +11,7 @@ use xsan_control_core::timing::LEADER_WAIT;
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::error::Code;
+use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::health::with_remedy;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::proto::{self, ObjectStore, ObjectStoreStatus, StoreKind};
@@ -160,7 +161,9 @@ pub async fn delete_file_system(
     proto::DeleteFileSystemRequest { store, force, now }: proto::DeleteFileSystemRequest,
 ) -> Result<proto::DeleteFileSystemReply, ApiError> {
     let state = context.current().await?;
-    if let Some(known) = state.catalog().store(store).filter(|_| !now)
+    // Until the upgrade is finished, a CSI driver that does not know `now` may ask.
+    let is_careful = !now && state.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
+    if let Some(known) = state.catalog().store(store).filter(|_| is_careful)
         && let Some(scheduled) = state.file_snapshots(known).find(|one| state.is_scheduled(one.data))
     {
         let object = known.describe();
