@@ -120,7 +120,14 @@ fn a_point_names_the_things_that_it_lacks() {
     site.shows(2, "xsan-cli backup create --guests plain $R", &["it is saved, and a backup has no memory"]);
     site.lab.define("locked", IDLE, &[]).unwrap();
     site.run(1, "virt-xml locked --add-device --graphics vnc,password=secret");
-    site.refuses(1, "xsan-cli backup create --guests locked $R", "its definition has a password");
+    for options in ["--dry-run", ""] {
+        site.refuses(
+            1,
+            &format!("xsan-cli backup create --guests locked $R {options}"),
+            "its definition has a password",
+        );
+    }
+    site.run(1, "! xsan-cli backup list $R | grep locked");
     site.run(1, "xsan-cli backup create --guests locked $R --allow-unencrypted");
     let lacks = "lacks its local UEFI variables (xsan-cli vm protect moves them into the cluster), its local disk vda";
     site.refuses(2, "xsan-cli backup create --guests efi $R", lacks);

@@ -92,6 +92,16 @@ pub fn refusal(code: Code, guest: &str, problem: impl Into<String>) -> TransferE
     BackupError::Guest { code, guest: guest.to_owned(), problem: problem.into() }.into()
 }
 
+/// Refuses a definition that no plain point may have.
+pub fn check_no_password(guest: &str, definition: &str) -> Result<(), TransferError> {
+    let problem = "its definition has a password, and its point would not be encrypted";
+    if definition.contains(" passwd=") {
+        Err(refusal(Code::BackupUnencrypted, guest, problem))
+    } else {
+        Ok(())
+    }
+}
+
 /// Asks the present host of a guest, or else any node for its record. Also returns a client for the next such call.
 pub async fn describe(
     client: &ControlClient,

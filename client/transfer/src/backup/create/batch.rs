@@ -11,6 +11,7 @@ use xsan_protocol::grpc::Boxed;
 use super::{CreateOptions, Plan, Run, Saved, entry};
 use crate::backup::Calendar;
 use crate::backup::clock::Clock;
+use crate::backup::guests::{Selected, check_no_password};
 use crate::backup::identity::{Identity, point_id_at};
 use crate::backup::point::{Catalog, Maker, Point, sealed_throughout};
 use crate::backup::repository::Repository;
@@ -221,6 +222,9 @@ impl<'a> Prepared<'a> {
     async fn check_secrecy(&self, set: &[String]) -> Result<(), TransferError> {
         if self.repository.passphrase.is_some() || self.batch.options.allow_unencrypted {
             return Ok(());
+        }
+        for Selected(guest) in set.iter().filter_map(|source| self.resolved.guests.get(source)) {
+            check_no_password(&guest.name, &guest.definition)?;
         }
         let policies = self.client.list_policies().await?.into_iter().filter_map(|status| status.policy);
         let encrypted = Vec::from_iter(policies.filter(|policy| policy.encrypted).map(|policy| policy.name));

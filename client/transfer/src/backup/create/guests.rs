@@ -9,7 +9,7 @@ use xsan_protocol::error::Code;
 use xsan_protocol::proto::CapturedGuest;
 
 use super::Run;
-use crate::backup::guests::{Content, Image, Selected, definition, describe, refusal};
+use crate::backup::guests::{Content, Image, Selected, check_no_password, definition, describe, refusal};
 use crate::backup::point::Point;
 use crate::backup::source;
 use crate::error::{About, TransferError};
@@ -88,9 +88,9 @@ impl Run<'_> {
             self.monitor.note(format_args!("{source} is saved as after a power failure: {reason}"));
         }
         let point = self.next_point(source, &self.catalog(source).await?, &[]).await?.0;
-        if point.seal.is_none() && !self.options.allow_unencrypted && guest.definition.contains(" passwd=") {
-            let problem = "its definition has a password, and its point would not be encrypted".to_owned();
-            return Err(refusal(Code::BackupUnencrypted, &guest.name, problem));
+        // The definition may have changed since the selection.
+        if point.seal.is_none() && !self.options.allow_unencrypted {
+            check_no_password(&guest.name, &guest.definition)?;
         }
         let taken_unix_ms = saved.first().map_or(self.begun_unix_ms, |first| first.created_unix_ms);
         let point = Point {
