@@ -111,7 +111,8 @@ pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> 
         return Ok(None);
     }
     let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
-    if has_data_file(&head) {
+    // A VMDK that begins with its text has all data in other files.
+    if has_data_file(&head) || head.starts_with(b"# Disk DescriptorFile") {
         return Ok(Some(Need::DataFile));
     } else if is_other_overlay(&head) {
         return Ok(Some(Need::Unfollowed));

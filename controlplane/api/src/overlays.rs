@@ -119,7 +119,7 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
         let above = &chain[chain.len() - 1].name;
         let file = if let Need::Backing(path) = &need { find_in_pools(above, path).await } else { None };
         let Some(base) = file.and_then(|file| state.map().volume_named(&file)) else {
-            return refuse(format!("it is an overlay, and {} is in no pool", need.describe()), ALONE);
+            return refuse(format!("no file of a pool is known as {}", need.describe()), ALONE);
         };
         // An earlier snapshot counts too, because the file must not have changed since.
         let earlier = state.snapshots_of(base.id).filter(|one| one.created_unix_ms <= top.created_unix_ms);

@@ -351,6 +351,13 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         let refusal = shell(&cluster, &format!("xsan-cli snapshot create images/top.{format}@s"));
         refusal.refused_with(&[Code::DiskIncomplete], &["only for qcow2"]).unwrap();
     }
+    run_tool(
+        "qemu-img",
+        ["create", "-f", "vmdk", "-o", "subformat=monolithicFlat", &file("text.vmdk"), "1M"],
+    )
+    .unwrap();
+    let refusal = shell(&cluster, "xsan-cli snapshot create images/text.vmdk@s");
+    refusal.refused_with(&[Code::DiskIncomplete], &["data file"]).unwrap();
     // A guest has written the header of an overlay to its raw disk.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();
     let raw =
