@@ -200,7 +200,7 @@ checks! {
     PageDown           "PAGE_DOWN"           Info    "a node serves neither its web page nor its metrics" "free the port, or correct the section web of the node's configuration and restart the node";
     ClusterOpen        "CLUSTER_OPEN"        Info    "the cluster is open: anyone who reaches its ports can read and delete everything" "run xsan-cli cluster secure";
     NodeWaits          "NODE_WAITS"          Info    "a node has asked to join, and waits for its approval" "run xsan-cli node approve --all, and compare the codes";
-    DefaultsOutdated   "DEFAULTS_OUTDATED"   Info    "volumes, buckets, keys, schedules or tenants have settings that are less safe than those of new ones" "run the command that the finding names";
+    DefaultsOutdated   "DEFAULTS_OUTDATED"   Info    "volumes, pools, buckets, keys, schedules or tenants have settings that are less safe than those of new ones" "run the command that the finding names";
     AuthorityExposed   "AUTHORITY_EXPOSED"   Info    "a removed node still has the key of the authority, so it could pose as a node to clients" "run xsan-cli cluster rotate";
     CredentialsOutdated "CREDENTIALS_OUTDATED" Info  "credentials name an earlier authority; they work until that expires, and allow four rotations" "replace them with xsan-cli user export NAME --replace --out FILE";
     UpgradeUnfinished  "UPGRADE_UNFINISHED"  Info    "every node runs the new release, but the cluster still uses only the features of the old one" "finish the upgrade when no node has to go back to the old release: xsan-cli cluster upgrade finish";

@@ -86,6 +86,13 @@ pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
             );
         }
     }
+    for parent in state.pool_parents().filter(|parent| state.properties().file_owner(parent.id).is_none()) {
+        add(
+            format!("libvirt pool {}", parent.libvirt_pool),
+            "the group kvm, and so every guest's QEMU, can delete its files, and use its imports and clones".to_owned(),
+            "run chmod 711 on its directory, or chmod 771 if its guests run without libvirt's dynamic_ownership".to_owned(),
+        );
+    }
     for key in state.catalog().keys.iter().filter(|key| key.excludes_tenants.is_none()) {
         let (new, roster) = (AccessKey { excludes_tenants: Some(true), ..key.clone() }, state.roster());
         let mut names = state.catalog().buckets.iter().map(|bucket| &bucket.name);
