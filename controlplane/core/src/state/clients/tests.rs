@@ -140,9 +140,13 @@ fn a_client_that_has_returned_and_closed_or_has_ended_protects_nothing() {
 }
 
 #[test]
-fn another_owner_outdates_the_earlier_one_unless_that_was_fenced_on_another_host() {
-    for (is_absent, run, is_outdated) in [(true, 0, true), (false, 77, true), (false, 0, false)] {
-        let (mut state, web) = (sample::state(3, 3), client(1, "web", run));
+fn another_owner_outdates_the_earlier_one() {
+    let (old, new) = (FeatureLevel::WHOLE_COPIES, FeatureLevel::SAFE_DEFAULTS);
+    // At the old level, an owner that was fenced on another host may return.
+    for (level, is_absent, run, is_outdated) in
+        [(old, true, 0, true), (old, false, 77, true), (old, false, 0, false), (new, false, 0, true)]
+    {
+        let (mut state, web) = (sample::at_level(&sample::state(3, 3), level), client(1, "web", run));
         state.apply(&exclusive());
         connect(&mut state, &web);
         if is_absent {
