@@ -64,7 +64,8 @@ fn volumes_and_buckets_get_three_replicas_and_grow_to_them() {
     })
     .unwrap();
     cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
-    let plan = cluster.run_in_the_end("node safe-to-stop node-003").unwrap();
+    // The new node may have none of the volume's groups yet.
+    let plan = cluster.run_in_the_end("node safe-to-stop node-001").unwrap();
     assert!(plan.contains("writes to typed are on one disk"), "{plan}");
 
     cluster.stop_node(2).unwrap();

@@ -61,7 +61,7 @@ fn guests_return_in_place_and_as_copies() {
         "qemu-io -c 'write -P 7 4k 4k' $P/web; virt-xml web --add-device --graphics vnc,password=secret",
     );
     site.run(1, "virt-xml web --add-device --network user; virsh start web");
-    site.run(2, "xsan-cli backup schedule create night --guests all $R --node host-2 --keep 1 --chain-max 1");
+    site.run(2, "xsan-cli backup schedule create night --guests all $R --node host-2 --keep 1 --chain-max 1 --allow-unencrypted");
     site.run(2, "xsan-cli backup schedule run night");
 
     // A later guest is saved too, and their template only once. The points of volumes expire with those of their guests.
