@@ -149,7 +149,10 @@ fn all_hosts_are_evacuated_and_restarted_under_a_writing_guest() {
         lab.run(other, &format!("xsan-cli vm move web --to host-{other} --transport tcp")).unwrap();
     }
     let mut guest = console(&lab, 1);
-    guest.run("! [ -e /tmp/failed ] && grep -q fio /proc/*/comm").unwrap();
+    // No fio runs for a moment between two rounds.
+    guest
+        .run("until [ -e /tmp/failed ] || grep -qs fio /proc/*/comm; do sleep 1; done; ! [ -e /tmp/failed ]")
+        .unwrap();
     assert_written(&mut guest, DISKS, "kept");
 }
 
