@@ -91,7 +91,9 @@ subtest 'storages' => sub {
     refused(1, 'pvesm add xsan tank --policy tin', qr/policy tin does not exist/);
     refused(1, 'pvesm add xsan tank --pool a/b', qr/invalid pool/);
     is(on(1, 'pvesm add xsan tank --policy gold'), '', 'a storage is added without a warning');
-    on(2, 'pvesm add xsan second --policy gold; pvesm set second --policy silver');
+    on(2, 'pvesm add xsan second --policy gold');
+    refused(2, 'pvesm set second --policy silver', qr/error 142/);
+    on(2, 'xsan-cli volume set pve-second --policy silver --lower-protection; pvesm set second --policy silver');
     on(1, 'pvesm set local --disable 1');
     my $capacity_kib = xsan('cluster status')->{capacity_bytes} / 1024;
     my @totals_kib = map { on(3, "pvesm status --storage $_") =~ /xsan +active +(\d+)/ } qw(tank second);
