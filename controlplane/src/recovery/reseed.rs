@@ -133,8 +133,6 @@ fn describe(
     ];
     if has_data_left || state.feature_level() < FeatureLevel::SAFE_DEFAULTS {
         lines.push("Data that was deleted, cut off or moved after the backup may read as zeroes. A deleted snapshot may read as a later one.".to_owned());
-    } else {
-        lines.push("The devices miss a deletion that was made while all data processes were down. That data then reads wrong.".to_owned());
     }
     if state.feature_level() >= FeatureLevel::GUARDS {
         let volumes = state.map().volumes.values().filter(|volume| volume.snapshot_of.is_none());

@@ -173,12 +173,11 @@ impl Driver {
             store.expect_partial_units(map.feature_level >= FeatureLevel::PARTIAL_UNITS);
         }
         if map.feature_level >= FeatureLevel::SAFE_DEFAULTS {
-            let mut changes = map.volumes.changes_since(&self.map.volumes);
-            let has_lost = changes.any(|(old, new)| {
-                old.is_some_and(|old| new.is_none_or(|new| new.size_bytes < old.size_bytes))
-            });
-            let versions = map.moves.values().map(|one| one.since).chain(has_lost.then_some(map.version));
-            self.departure = versions.fold(self.departure, MapVersion::max);
+            self.departure = map
+                .moves
+                .values()
+                .map(|one| one.since)
+                .fold(map.last_drop.max(self.departure), MapVersion::max);
         }
         self.map = map.clone();
         self.note_departure();

@@ -67,6 +67,8 @@ pub struct ClusterMap {
     pub fill_limit_percent: u8,
     /// Every data process that may serve knows this map. It advances only while a path of NVMe waits for that.
     pub nvme_known: MapVersion,
+    /// The last map that has deleted, shrunk or rolled back a volume. 0 below feature level `SAFE_DEFAULTS`.
+    pub last_drop: MapVersion,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -456,7 +456,12 @@ fn a_backup_is_refused_after_a_deletion_unless_that_is_accepted() {
         content
     });
     cluster.run(&format!("cluster backup {}", backup.display())).unwrap();
+    // The next data process gets a map that has never had the snapshot.
+    let paused = cluster.pause(0, Part::Data).unwrap();
     cluster.run("snapshot delete vm@1 --yes").unwrap();
+    cluster.kill_data(0).unwrap();
+    drop(paused);
+    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     cluster.wait_at_rest().unwrap();
     assert!(cluster.content(0, "vm@2", 4 << 20).unwrap() == contents[1]);
     lose_directories(&mut cluster);

@@ -288,6 +288,7 @@ impl ClusterState {
             outdated_clients: self.clients.outdated().to_vec(),
             fenced_clusters: self.nodes.former_clusters().to_vec(),
             nvme_known: self.map.nvme_known.0,
+            last_drop: self.map.last_drop.0,
             nvme_awaited: self.nvme.awaited().0,
         }
     }
@@ -363,6 +364,7 @@ impl ClusterState {
         self.locks.load_claims(head.lock_claims);
         self.tasks = Tasks::load(head.tasks, head.succeeded_tasks);
         self.map.nvme_known = MapVersion(head.nvme_known);
+        self.map.last_drop = MapVersion(head.last_drop);
         self.nvme.await_map(MapVersion(head.nvme_awaited));
         self.publish_settings();
         Ok(())

@@ -361,6 +361,7 @@ impl ClusterState {
         self.locks.clear(volume);
         self.volumes.edit(volume).ends_clean = self.volumes.ends_clean(id);
         self.tasks.on_rolled_back(volume);
+        self.note_drop(touched);
         Ok(reply)
     }
 

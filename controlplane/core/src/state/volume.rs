@@ -339,6 +339,7 @@ impl ClusterState {
             self.check_parent_size(volume, size_bytes)?;
             if shrinks {
                 self.outdate_clients(id, touched);
+                self.note_drop(touched);
             }
         }
         let volume = self.volume_mut(name)?;
@@ -405,7 +406,15 @@ impl ClusterState {
         self.tasks.remove_volume(id);
         self.drop_unused_layer(lineage, top, touched);
         self.drop_move(lineage, touched);
+        self.note_drop(touched);
         touched.volumes.insert(id);
+    }
+
+    /// Lets the stores remember that this map frees data, so that no restore of an older one serves its place.
+    pub(super) fn note_drop(&mut self, touched: &mut Touched) {
+        if self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            (self.map.last_drop, touched.settings) = (self.next_version(), true);
+        }
     }
 
     /// Refuses to rename an attached volume: its clients would not find it again after a lost connection.

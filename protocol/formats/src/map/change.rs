@@ -86,6 +86,7 @@ impl ClusterMap {
             pool_end: self.pool_end.0.into(),
             fill_limit_percent: self.fill_limit_percent.into(),
             nvme_known: self.nvme_known.0,
+            last_drop: self.last_drop.0,
             ..proto::ClusterMap::default()
         }
     }

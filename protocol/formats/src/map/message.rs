@@ -57,6 +57,7 @@ impl ClusterMap {
         self.pool_end = PoolId(narrow(message.pool_end, "pool_end", 0)?);
         self.fill_limit_percent = narrow(message.fill_limit_percent, "fill_limit_percent", 0)?;
         self.nvme_known = MapVersion(message.nvme_known);
+        self.last_drop = MapVersion(message.last_drop);
         let mut taken = Taken::default();
         for one in &message.moves {
             let (from, one) = Move::from_message(one)?;
@@ -180,6 +181,7 @@ impl From<&ClusterMap> for proto::ClusterMap {
             moves: map.moves.iter().map(|(from, one)| one.to_message(*from)).collect(),
             is_secure: false,
             nvme_known: map.nvme_known.0,
+            last_drop: map.last_drop.0,
         }
     }
 }
