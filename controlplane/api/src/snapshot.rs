@@ -43,9 +43,11 @@ handlers! {
     ListSnapshots => |node, r| list(node, r).await;
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
-    RollBackVolume => |node, r| {
+    RollBackVolume => |node, r, by| {
         if !r.alone {
-            overlays::check_roll_back(node, find(node, &r.snapshot).await?).await?;
+            let snapshot = find(node, &r.snapshot).await?;
+            overlays::check_roll_back(node, snapshot).await?;
+            overlays::check_no_overlays(node, &by.caller, snapshot).await?;
         }
         roll_back(node, &r.snapshot, None).await
     };

@@ -294,6 +294,7 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     };
     for (line, cause) in [
         ("snapshot rollback images/top@s --yes", "rollback images/base@s"),
+        ("snapshot rollback images/base@s --yes", "is the backing file of images/top"),
         ("snapshot rollback images/top@lone --yes", "no snapshot of the same moment"),
         ("volume clone images/top@lone images/new", "no snapshot of the same moment"),
         ("volume clone images/top@s new", "file of a pool"),
@@ -307,7 +308,10 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         "xsan-cli volume rename images/top images/old; xsan-cli backup restore images/top -r backups",
         "top",
     );
-    has_saved_disk("for file in base old; do xsan-cli snapshot rollback images/$file@s --yes; done", "old");
+    has_saved_disk(
+        "xsan-cli snapshot rollback images/base@s --yes --alone; xsan-cli snapshot rollback images/old@s --yes",
+        "old",
+    );
     // In place, a backing file with the saved content is kept.
     let again = "for file in top top.backing-1; do xsan-cli volume delete images/$file --yes; done
         xsan-cli backup restore images/top -r backups";

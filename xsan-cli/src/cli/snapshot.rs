@@ -70,7 +70,7 @@ pub enum SnapshotCommand {
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
-        /// Roll an overlay back without a check of its backing files. Its disk is CORRUPT if they have changed
+        /// Roll a pool's file back without a check of its backing files and overlays. Their disks are CORRUPT unless all files then fit together
         #[arg(long)]
         alone: bool,
     },
