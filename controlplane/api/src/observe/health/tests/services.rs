@@ -378,6 +378,15 @@ fn a_stopped_erasure_and_a_node_that_waits_are_reported() {
 }
 
 #[test]
+fn an_earlier_pool_is_reported_until_it_has_an_owner() {
+    let mut state = state(3, 3);
+    state.apply(&Command::ServePool(ServePool { volume: 1, pool: "vms".into() }));
+    assert_eq!(found(&state, answers(3, &[])), []);
+    state.apply(&Command::SetFileOwner(proto::SetFileOwnerRequest { volume: 1, owner: None }));
+    assert_eq!(found(&state, answers(3, &[])), pairs(&[("DEFAULTS_OUTDATED", "libvirt pool vms")]));
+}
+
+#[test]
 fn an_earlier_key_that_reaches_a_tenant_is_reported() {
     let mut state = state(3, 3);
     state.apply(&sample::add_bucket("web-photos", "", ""));
