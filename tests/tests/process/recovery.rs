@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::BlockReplica;
-use xsan_tests::cluster::node::{NodeOptions, Security};
+use xsan_tests::cluster::node::{NodeOptions, Part, Security};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
