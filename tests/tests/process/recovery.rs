@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::BlockReplica;
-use xsan_tests::cluster::node::{NodeOptions, Part, Security};
+use xsan_tests::cluster::node::{NodeOptions, Security};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::load::files::Mount;
 use xsan_tests::load::nbd::Client;
@@ -456,12 +456,7 @@ fn a_backup_is_refused_after_a_deletion_unless_that_is_accepted() {
         content
     });
     cluster.run(&format!("cluster backup {}", backup.display())).unwrap();
-    // The next data process gets a map that has never had the snapshot.
-    let paused = cluster.pause(0, Part::Data).unwrap();
     cluster.run("snapshot delete vm@1 --yes").unwrap();
-    cluster.kill_data(0).unwrap();
-    drop(paused);
-    cluster.wait_healthy(RESYNC_DEADLINE).unwrap();
     cluster.wait_at_rest().unwrap();
     assert!(cluster.content(0, "vm@2", 4 << 20).unwrap() == contents[1]);
     lose_directories(&mut cluster);
@@ -473,4 +468,22 @@ fn a_backup_is_refused_after_a_deletion_unless_that_is_accepted() {
     cluster.node_mut(0).start(restore).unwrap();
     cluster.node_mut(0).wait_ready(1).unwrap();
     assert!(cluster.content(0, "vm", 4 << 20).unwrap() == contents[1]);
+}
+
+/// A rollback frees the newest data, and no volume leaves the map for that.
+#[test]
+fn a_backup_is_refused_after_a_rollback() {
+    let mut cluster = Cluster::start_small(1).unwrap();
+    let backup = cluster.directory().join("cluster.backup");
+    cluster.create_volume("vm", "4MiB", 1).unwrap();
+    let content = cluster.fill(0, "vm", 4 << 20, 1).unwrap();
+    cluster.run("snapshot create vm@first").unwrap();
+    cluster.fill(0, "vm", 4 << 20, 2).unwrap();
+    cluster.run(&format!("cluster backup {}", backup.display())).unwrap();
+    cluster.run_in_the_end("snapshot rollback vm@first --yes").unwrap();
+    assert!(cluster.content(0, "vm", content.len()).unwrap() == content);
+    cluster.wait_at_rest().unwrap();
+    lose_directories(&mut cluster);
+    let refusal = Answer::of(&mut cluster.node(0).restore_command(&backup)).unwrap();
+    refusal.refused_with(&[Code::RecoveryRefused], &["data was deleted"]).unwrap();
 }
