@@ -14,6 +14,8 @@ use crate::volume::{Readable, VolumeError};
 const SECTOR: u64 = SECTOR_SIZE as u64;
 /// The limit of QEMU.
 const NAME_BYTES_MAX: u64 = 1023;
+/// A VMDK that begins with this text has all data in other files.
+const VMDK_TEXT: &[u8] = b"# Disk DescriptorFile";
 /// A path may lead into a mount that hangs.
 const PATH_WAIT: Duration = Duration::from_secs(20);
 
@@ -100,21 +102,36 @@ pub fn has_data_file(head: &[u8]) -> bool {
 }
 
 /// QED has a feature bit for a backing file, and a sparse VMDK names its parent in the text behind its header.
-fn is_other_overlay(head: &[u8]) -> bool {
-    head.starts_with(b"QED\0") && head.get(16).is_some_and(|features| features & 1 != 0)
-        || head.starts_with(b"KDMV") && String::from_utf8_lossy(head).contains("parentFileNameHint")
+fn other_backing_of(head: &[u8]) -> Option<String> {
+    if head.starts_with(b"QED\0") && head.get(16)? & 1 != 0 {
+        let number = |at: usize| Some(u32::from_le_bytes(*head.get(at..)?.first_chunk()?) as usize);
+        let name = head.get(number(56)?..).and_then(|rest| rest.get(..number(60)?));
+        return Some(String::from_utf8_lossy(name.unwrap_or_default()).into_owned());
+    }
+    let is_vmdk = head.starts_with(b"KDMV") || head.starts_with(VMDK_TEXT);
+    let text = is_vmdk.then(|| String::from_utf8_lossy(head))?;
+    Some(text.split_once("parentFileNameHint")?.1.split('"').nth(1).unwrap_or_default().to_owned())
+}
+
+async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
+    match disk.size_bytes().min(HEAD_BYTES) {
+        0 => Ok(Vec::new()),
+        bytes => disk.read(0, bytes as usize).await,
+    }
+}
+
+/// The name of a volume's backing file in qcow2, QED or VMDK, also beside a data file.
+pub async fn any_backing_of(disk: &impl Readable) -> Result<Option<String>, VolumeError> {
+    let head = head_of(disk).await?;
+    Ok(backing_of(&head).or_else(|| other_backing_of(&head)))
 }
 
 /// Reads the header of a volume.
 pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> {
-    if disk.size_bytes() == 0 {
-        return Ok(None);
-    }
-    let head = disk.read(0, disk.size_bytes().min(HEAD_BYTES) as usize).await?;
-    // A VMDK that begins with its text has all data in other files.
-    if has_data_file(&head) || head.starts_with(b"# Disk DescriptorFile") {
+    let head = head_of(disk).await?;
+    if has_data_file(&head) || head.starts_with(VMDK_TEXT) {
         return Ok(Some(Need::DataFile));
-    } else if is_other_overlay(&head) {
+    } else if other_backing_of(&head).is_some() {
         return Ok(Some(Need::Unfollowed));
     }
     let is_inside = |(offset, length): &(u64, u64)| offset.saturating_add(*length) <= disk.size_bytes();
@@ -134,6 +151,8 @@ pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
 /// Like [`find_in_pools`], but it blocks.
 pub fn pool_file(above: &str, path: &str) -> Option<String> {
     let whole = Path::new(above).parent().filter(|_| !is_ordinary_file(Path::new(path)))?.join(path);
+    // A symbolic link may lead to the directory of a pool.
+    let whole = whole.canonicalize().ok().filter(|_| whole.is_absolute()).unwrap_or(whole);
     Some(format!("{}/{}", whole.parent()?.file_name()?.to_str()?, whole.file_name()?.to_str()?))
 }
 

@@ -51,14 +51,17 @@ fn volume_of(snapshot: &str) -> &str {
 }
 
 async fn snapshots_of(client: &ControlClient, volume: &str) -> Result<Vec<Volume>, TransferError> {
+    Ok(statuses_of(client, volume).await?.into_iter().filter_map(|status| status.snapshot).collect())
+}
+
+async fn statuses_of(client: &ControlClient, volume: &str) -> Result<Vec<SnapshotStatus>, TransferError> {
     let request = ListSnapshotsRequest {
         volume: volume.to_owned(),
         skips_sizes: true,
         or_deleted: true,
         ..Default::default()
     };
-    let all = client.find_snapshots(request).await.about("volume", volume)?;
-    Ok(all.into_iter().filter_map(|status| status.snapshot).collect())
+    client.find_snapshots(request).await.about("volume", volume)
 }
 
 /// Returns the file of a pool that a snapshot builds on. It refuses one that needs any other file.
@@ -212,8 +215,9 @@ async fn chain_of(client: &ControlClient, snapshot: &str) -> Result<Vec<String>,
     let top = snapshots_of(client, volume_of(snapshot)).await?.into_iter().find(|one| one.name == snapshot);
     let (moment, mut chain) = (top.map(|top| top.created_unix_ms), vec![snapshot.to_owned()]);
     while let Some(base) = base_of(client, &chain[chain.len() - 1]).await? {
+        let named = statuses_of(client, &base).await?.into_iter().filter(|status| !status.had_other_name);
         let earlier =
-            snapshots_of(client, &base).await?.into_iter().filter(|one| Some(one.created_unix_ms) <= moment);
+            named.filter_map(|status| status.snapshot).filter(|one| Some(one.created_unix_ms) <= moment);
         let mut fitting = earlier.max_by_key(|one| one.created_unix_ms);
         if let Some(older) = fitting.as_ref().filter(|one| Some(one.created_unix_ms) != moment)
             && !is_unchanged(client, older).await?

@@ -1,14 +1,11 @@
 //! Refuses a clone or a rollback of a pool's overlay that would build on later data of its backing files.
-//! It also refuses the rollback of a backing file, which would change the disks of its overlays.
 //!
 //! It reads the header in the snapshot through this node's socket. The snapshots of one request have the same time.
 //!
 //! Invariant: a guest can write any header to a raw disk. So a header causes only a refusal, and changes no other file.
 
-use std::time::Duration;
+mod templates;
 
-use futures::{StreamExt, stream};
-use tokio::time::timeout;
 use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
 use xsan_client::{ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
 use xsan_control_core::state::error::Refusal;
@@ -16,16 +13,13 @@ use xsan_protocol::error::Code;
 use xsan_protocol::health::with_remedy;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
-use xsan_trust::Caller;
 
 use super::Context;
 use super::error::ApiError;
-use super::observe::plans::shortened;
+pub use templates::Headers;
+pub(crate) use templates::check_roll_back;
 
 const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";
-const HEADERS_AT_ONCE: usize = 32;
-/// Shorter than the deadline of a client.
-const SEARCH_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 struct File {
@@ -85,11 +79,11 @@ async fn need(context: &Context, snapshot: &str) -> Result<Option<Need>, ApiErro
 }
 
 /// Whether a volume has the content of its snapshot. One that a guest writes cannot be opened.
-async fn is_unchanged(context: &Context, volume: &str, snapshot: &str) -> bool {
-    let Ok(file) = File::open(context, volume, Some(snapshot)).await else { return false };
+async fn is_unchanged(context: &Context, volume: &Volume, snapshot: &Volume) -> bool {
+    let Ok(file) = File::open(context, &volume.name, Some(&snapshot.name)).await else { return false };
     let first = ChangedExtents::new(&file, 0..file.size_bytes()).next().await;
     file.disk.close().await;
-    matches!(first, Ok(None))
+    matches!(first, Ok(None)) && volume.size_bytes == snapshot.size_bytes
 }
 
 /// Refuses the snapshot of an overlay alone, for the page. A file that a guest writes shows no header, but its record does.
@@ -119,79 +113,14 @@ pub(crate) async fn check_clone(context: &Context, snapshot: VolumeId) -> Result
     Err(refusal(Code::DiskIncomplete, &snapshot.name, &problem, remedy))
 }
 
-/// The files whose headers name `base`. The records of guests speak for their files, and an unopened file has no header.
-async fn overlays_on(context: &Context, base: &Volume) -> Result<Vec<String>, ApiError> {
-    let state = context.handle.state();
-    let files = state.pool_parents().flat_map(|parent| state.pool_files(&parent.libvirt_pool));
-    let unknown = files.filter(|file| {
-        file.id != base.id
-            && may_be_image(&file.name)
-            && !state.properties().is_unopened(file.id)
-            && state.guests().of(file.id).next().is_none()
-    });
-    let names = Vec::from_iter(unknown.map(|file| file.name.clone()));
-    let mut headers =
-        stream::iter(names).map(|name| backing_file(context, name)).buffer_unordered(HEADERS_AT_ONCE);
-    let mut overlays = Vec::new();
-    while let Some((name, backing)) = headers.next().await {
-        match backing {
-            Ok(backing) => overlays.extend(backing.filter(|file| *file == base.name).map(|_| name)),
-            Err(error) if [Code::Timeout, Code::Unreachable, Code::NoQuorum].contains(&error.code()) => {
-                return Err(error);
-            }
-            // The file is in use, gone or a standby's. Its user would also have its backing file open.
-            Err(_) => {}
-        }
-    }
-    overlays.sort();
-    Ok(overlays)
-}
-
-async fn backing_file(context: &Context, name: String) -> (String, Result<Option<String>, ApiError>) {
-    let file = match need(context, &name).await {
-        Ok(Some(Need::Backing(path))) => Ok(find_in_pools(&name, &path).await),
-        other => other.map(|_| None),
-    };
-    (name, file)
-}
-
-/// Refuses to change a file below its overlays. A guest that writes to a file has no use for it as a template.
-pub(crate) async fn check_no_overlays(
+/// A backing file is never rolled back unasked, because other overlays may build on its present content.
+///
+/// `together`: the snapshots of the same command.
+async fn check_backing_files(
     context: &Context,
-    caller: &Caller,
     snapshot: VolumeId,
+    together: &[VolumeId],
 ) -> Result<(), ApiError> {
-    let state = context.handle.state();
-    let Some(then) = state.map().volumes.get(&snapshot).filter(|one| one.name.contains('/')) else {
-        return Ok(());
-    };
-    let Some(file) = then.snapshot_of.map(|id| &state.map().volumes[&id]) else { return Ok(()) };
-    let mut images = state.guests().of(file.id).flat_map(|guest| &guest.seen().images);
-    if images.any(|image| image.volume == file.id.0 && !image.is_backing && !image.is_read_only) {
-        return Ok(());
-    }
-    let problem = match timeout(SEARCH_MAX, overlays_on(context, file)).await {
-        Ok(Ok(overlays)) if overlays.is_empty() => return Ok(()),
-        _ if file.size_bytes == then.size_bytes && is_unchanged(context, &file.name, &then.name).await => {
-            return Ok(());
-        }
-        Ok(Ok(overlays)) => {
-            let shown = overlays
-                .into_iter()
-                .map(|name| if caller.rights.covers(&name) { name } else { "another's file".to_owned() });
-            format!("{} is the backing file of {}", file.name, shortened(shown.collect()))
-        }
-        _ => format!(
-            "some headers cannot be read now, so {} may be the backing file of another one",
-            file.name
-        ),
-    };
-    let remedy = "make a new disk with xsan-cli volume clone; if you roll all its overlays back too, or it has none, give --alone";
-    Err(refusal(Code::DiskIncomplete, &then.name, &problem, remedy))
-}
-
-/// A backing file is never rolled back along, because other overlays may build on its present content.
-pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let Some(top) = state.map().volumes.get(&snapshot) else { return Ok(()) };
     let refuse =
@@ -204,7 +133,9 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
             return refuse(format!("no file of a pool is known as {}", need.describe()), ALONE);
         };
         // An earlier snapshot counts too, because the file must not have changed since.
-        let earlier = state.snapshots_of(base.id).filter(|one| one.created_unix_ms <= top.created_unix_ms);
+        let earlier = state
+            .snapshots_of(base.id)
+            .filter(|one| one.created_unix_ms <= top.created_unix_ms && !state.had_other_name(one));
         let Some(then) = earlier.max_by_key(|one| one.created_unix_ms) else {
             return refuse(
                 format!("its backing file {} has no snapshot of the same moment", base.name),
@@ -213,7 +144,7 @@ pub(crate) async fn check_roll_back(context: &Context, snapshot: VolumeId) -> Re
         };
         if chain.iter().any(|one| one.id == then.id) {
             return refuse(format!("its backing files form a loop at {}", base.name), ALONE);
-        } else if base.size_bytes != then.size_bytes || !is_unchanged(context, &base.name, &then.name).await {
+        } else if !together.contains(&then.id) && !is_unchanged(context, base, then).await {
             if then.created_unix_ms != top.created_unix_ms {
                 let problem = format!(
                     "its backing file {} has no snapshot of the same moment, and has changed",

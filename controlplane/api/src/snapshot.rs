@@ -44,11 +44,10 @@ handlers! {
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
     RollBackVolume => |node, r, by| {
-        if !r.alone {
-            let snapshot = find(node, &r.snapshot).await?;
-            overlays::check_roll_back(node, snapshot).await?;
-            overlays::check_no_overlays(node, &by.caller, snapshot).await?;
-        }
+        let _turn = match r.alone {
+            true => None,
+            false => overlays::check_roll_back(node, &by.caller, &[find(node, &r.snapshot).await?]).await?,
+        };
         roll_back(node, &r.snapshot, None).await
     };
     CloneSnapshot => |node, r| clone(node, r).await;
@@ -216,6 +215,7 @@ fn status(state: &ClusterState, snapshot: &Volume, usage: &Usage) -> proto::Snap
         holds: state.hold_statuses(snapshot.id),
         is_scheduled: state.is_scheduled(snapshot),
         point_id: state.properties().point_id(snapshot.id),
+        had_other_name: state.had_other_name(snapshot),
         kept_until_unix_ms: state.kept_until_unix_ms(snapshot),
     }
 }

@@ -347,6 +347,22 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     shell(&cluster, later).succeeded().unwrap();
     assert!(fs::read(&out).unwrap() == expected, "the clone on an earlier snapshot differs");
 
+    // Regression: after a swap of names, the snapshots of another file stood for those of the backing file.
+    let swap = "xsan-cli volume create images/next --size 2MiB; xsan-cli snapshot create images/next@early
+        xsan-cli snapshot create images/third@swapped
+        xsan-cli volume rename images/top-s images/aside; xsan-cli volume rename images/next images/top-s";
+    shell(&cluster, swap).succeeded().unwrap();
+    for line in
+        ["volume clone images/third@swapped images/sixth", "snapshot rollback images/third@swapped --yes"]
+    {
+        let refusal = shell(&cluster, &format!("xsan-cli {line}"));
+        refusal.refused_with(&[Code::DiskIncomplete], &["no snapshot of the same moment"]).unwrap();
+    }
+    let back =
+        "xsan-cli volume rename images/top-s images/next; xsan-cli volume rename images/aside images/top-s
+        xsan-cli snapshot rollback images/third@swapped --yes";
+    shell(&cluster, back).succeeded().unwrap();
+
     for format in ["qed", "vmdk"] {
         let (base, top) = (file(&format!("base.{format}")), file(&format!("top.{format}")));
         run_tool("qemu-img", ["create", "-f", format, &base, "1M"]).unwrap();
@@ -354,6 +370,9 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         cluster.run(&format!("snapshot create images/base.{format}@s")).unwrap();
         let refusal = shell(&cluster, &format!("xsan-cli snapshot create images/top.{format}@s"));
         refusal.refused_with(&[Code::DiskIncomplete], &["only for qcow2"]).unwrap();
+        run_tool("qemu-io", ["-c", "write 0 4k", &base]).unwrap();
+        let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback images/base.{format}@s --yes"));
+        refusal.refused_with(&[Code::DiskIncomplete], &[&format!("file of images/top.{format}")]).unwrap();
     }
     run_tool(
         "qemu-img",

@@ -328,6 +328,12 @@ fn backing_files_are_neither_rolled_back_alone_nor_deleted() {
     .unwrap();
     lab.run(1, "xsan-cli vm info web; virsh blockcommit web vda --active --pivot --wait; virsh destroy web")
         .unwrap();
+    lab.run(1, "qemu-io -f raw -c 'write 0 4k' /run/xsan/pools/pool/web").unwrap();
+    // Regression: the rollback changed the backing file of an overlay that no guest has.
+    lab.wait_for(2, "xsan-cli vm rollback --yes web before", "pool/web is the backing file of pool/web.top")
+        .unwrap();
+    lab.run(1, "xsan-cli snapshot delete --yes pool/web.top@between; rm /run/xsan/pools/pool/web.top")
+        .unwrap();
     lab.wait_for(2, "xsan-cli vm rollback --yes web before", "rolled back to pool/web@before").unwrap();
     lab.refuses(2, "xsan-cli vm rollback --yes web between", "pool/web@between lacks the data of an overlay");
 
@@ -339,6 +345,13 @@ fn backing_files_are_neither_rolled_back_alone_nor_deleted() {
     .unwrap();
     lab.run(1, "virt-xml clone --edit --disk driver.type=qcow2; xsan-cli vm protect clone").unwrap();
     lab.refuses(2, "xsan-cli volume delete --yes pool/base", "guest clone at host-1");
+    // Regression: the overlay of a guest that is shut off did not count.
+    lab.run(
+        1,
+        "xsan-cli snapshot create pool/base@old; qemu-io -f raw -c 'write 0 4k' /run/xsan/pools/pool/base",
+    )
+    .unwrap();
+    lab.refuses(2, "xsan-cli snapshot rollback --yes pool/base@old", "pool/base is the backing file of");
 }
 
 /// The guest restarted on the backing file of its new overlay, and so without its last writes.

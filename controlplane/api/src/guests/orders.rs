@@ -27,7 +27,7 @@ handlers! {
     GetGuest => |node, r| get(node, &r.guest).await;
     ProtectGuest => |node, r| protect(node, r).await;
     StartGuest => |node, r| start(node, r).await;
-    RollBackGuest => |node, r| roll_back(node, r).await;
+    RollBackGuest => |node, r, by| roll_back(node, &by.caller, r).await;
     MoveGuests => |node, r| move_guests(node, r).await;
 }
 
@@ -141,6 +141,7 @@ async fn start(context: &Context, request: proto::StartGuestRequest) -> Result<p
 
 async fn roll_back(
     context: &Context,
+    caller: &xsan_trust::Caller,
     request: proto::RollBackGuestRequest,
 ) -> Result<proto::RollBackGuestReply, ApiError> {
     let (guest, state) = (current(context, &request.guest).await?, context.handle.state());
@@ -167,7 +168,7 @@ async fn roll_back(
                 let snapshot = state.of_same_point(first.get_or_insert(named), named)?;
                 if !image.is_backing && guest.partial_snapshots.contains(&snapshot.id.0) {
                     let name = &snapshot.name;
-                    let remedy = "roll back both files with xsan-cli snapshot rollback, and make the overlay its disk again";
+                    let remedy = "roll back both files with xsan-cli snapshot rollback --alone, and make the overlay its disk again";
                     return refuse(
                         &guest,
                         format!("{name} lacks the data of an overlay that was merged since; {remedy}"),
@@ -183,6 +184,7 @@ async fn roll_back(
     if snapshots.is_empty() {
         return refuse(&guest, "it has no writable volume of its own".to_owned());
     }
+    let together = Vec::from_iter(snapshots.iter().copied().map(VolumeId));
     let (node, step) = (context.handle.node(), Step::RollBack(RollBack { snapshots }));
     // The guest, or a program that has read its file, may just have ended.
     let is_closed = |state: &Arc<ClusterState>| {
@@ -192,11 +194,11 @@ async fn roll_back(
     if !guest.is_active() {
         let _ = timeout(super::CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
     }
-    match request.dry_run {
-        true => {
-            context.handle.state().tried(&command(&guest, node, step)).map(drop).map_err(ApiError::Refused)?
-        }
-        false => commit(context, &guest, node, step).await?,
+    // The record may still show a guest as running that has ended. Only the state knows whether its disks are in use.
+    context.handle.state().tried(&command(&guest, node, step.clone())).map_err(ApiError::Refused)?;
+    let _turn = crate::overlays::check_roll_back(context, caller, &together).await?;
+    if !request.dry_run {
+        commit(context, &guest, node, step).await?;
     }
     Ok(reply)
 }

@@ -7,6 +7,7 @@ mod table;
 
 use std::collections::BTreeSet;
 
+use xsan_formats::checksum::crc64;
 use xsan_formats::command::body;
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{
@@ -439,8 +440,20 @@ impl ClusterState {
         self.check_pool_size(name, volume.size_bytes, Some(id))?;
         self.admit(volume, Intent::Rename)?;
         self.snapshots_of(id).try_for_each(|snapshot| self.admit(snapshot, Intent::RenameSnapshot))?;
+        if volume.name.contains('/') && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            let taken_as = crc64(volume.name.as_bytes());
+            let unmarked =
+                self.snapshots_of(id).map(|one| one.id).filter(|one| self.volumes.get(*one).taken_as == 0);
+            Vec::from_iter(unmarked).into_iter().for_each(|one| self.volumes.edit(one).taken_as = taken_as);
+        }
         self.outdate_clients(id, touched);
         Ok(Reply::Volume(Box::new(self.set_name(id, name, touched))))
+    }
+
+    /// Whether the file of a snapshot had another name when that was taken. The headers of that moment then meant another file.
+    pub fn had_other_name(&self, snapshot: &Volume) -> bool {
+        let (file, _) = snapshot.name.split_once('@').unwrap_or_default();
+        ![0, crc64(file.as_bytes())].contains(&self.volumes.get(snapshot.id).taken_as)
     }
 
     /// Gives a volume and its snapshots a name that is valid and free.

@@ -48,6 +48,8 @@ pub(in crate::state) struct VolumePrivate {
     pub spared_until_unix_ms: u64,
     /// How often an operator has accepted a loss of its data.
     pub accepted_losses: u32,
+    /// Of a snapshot whose file was renamed: the checksum of the name that the file had when it was taken. Else 0.
+    pub taken_as: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -211,6 +213,7 @@ impl Properties {
             is_unopened: own.is_unopened,
             local_node: own.local_node.map_or(0, |node| node.0),
             accepted_losses: own.accepted_losses,
+            taken_as: own.taken_as,
             earlier: self.earlier(id).cloned(),
             is_retired: self.is_retired(id),
             ..VolumeRecord::default()
@@ -235,6 +238,7 @@ impl Properties {
             is_unopened: record.is_unopened,
             local_node: (record.local_node != 0).then_some(NodeId(record.local_node)),
             accepted_losses: record.accepted_losses,
+            taken_as: record.taken_as,
         };
         self.insert(id, own);
         self.set_earlier(id, record.earlier.clone());
