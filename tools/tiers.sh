@@ -38,7 +38,7 @@ declare -A SLICES=(
     [browser]=$(with_nodes page::{backups,daily_work,guests}::)
     [suites]=$(with_nodes files::public_suites s3::programs::)
     [soaks]=$(with_nodes age::{soak,files}:: timed::mix:: sharing::random_calls mirrors::random_commands)
-    [large]=$(with_nodes {s3,snapshots}::large::)
+    [large]=$(with_nodes {s3,snapshots}::large:: quick_start::the_playground)
 )
 SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]} - ${SLICES[guest-server]})"
 

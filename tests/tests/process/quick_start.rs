@@ -246,6 +246,64 @@ fn three_commands_and_one_answer_make_a_secure_cluster() {
     hosts[3].check(STRANGER).unwrap();
 }
 
+const ENCRYPTED_NODE: &str = r#"
+mkdir /etc/xsan
+echo '{"dataplane": {"cores": "0", "memory": "64MiB", "file_size": "256MiB"}, "storage": {"key_command": "printf %032d 1"}}' > /etc/xsan/node.conf
+chmod 644 /etc/xsan/node.conf
+xsan-node --init-cluster --cluster-id c --node-id node-001 --bind-ip 192.168.1.11 > node.log 2>&1 < /dev/null &
+until grep -q " serves" node.log; do kill -0 $!; sleep 0.1; done
+[ "$(stat -c %a /etc/xsan/node.conf /var/lib/xsan/node.json | uniq)" = 600 ]
+"#;
+
+const SCHEDULE_WITHOUT_DISK: &str = r#"
+mkdir /var/lib/backups
+echo "LABEL=backups /var/lib/backups ext4 nofail 0 0" > /etc/fstab
+xsan-cli volume create --name vm --size 4MiB --replica-count 1
+mount -t tmpfs none /var/lib/backups
+xsan-cli backup schedule create nightly vm --repository /var/lib/backups --node node-001 --new-repository
+umount /var/lib/backups
+xsan-cli backup schedule run nightly > run.log 2>&1 && exit 1
+grep "backups is not mounted" run.log
+[ -z "$(ls -A /var/lib/backups)" ]
+mount -t tmpfs none /var/lib/backups
+xsan-cli backup schedule run nightly
+"#;
+
+/// Regressions: all users could read the key command, and a schedule succeeded on the bare mount point of a disk in fstab.
+#[test]
+fn a_node_hides_its_key_command_and_its_schedule_misses_an_unmounted_disk() {
+    let cluster = Cluster::prepare(NodeOptions::default()).unwrap();
+    let network = Network::start(cluster.directory()).unwrap();
+    let host = network.switch_on(1).unwrap();
+    host.check(ENCRYPTED_NODE).unwrap();
+    host.check(SCHEDULE_WITHOUT_DISK).unwrap();
+}
+
+const PLAYGROUND: &str = r#"
+mkdir /run/work
+mount --bind "$room" /run/work
+XSAN_WORK_DIR=/run/work XSAN_BIN_DIR=$(dirname "$(command -v xsan-node)") "$script" --no-build > play.log 2>&1 < /dev/null &
+until grep -q "^Three nodes serve" play.log; do kill -0 $!; sleep 0.1; done
+xsan-cli --address 127.0.0.2 volume list 2>&1 | grep "error 130"
+qemu-io -f raw -c 'write -P 7 0 1M' nbd://127.0.0.1/disk
+setpriv --reuid nobody qemu-img info nbd://127.0.0.1/disk 2>&1 | grep TLS
+eval "$(grep '^  export ' play.log)"
+xsan-cli volume list | grep disk
+cd
+kill $!
+wait $! || [ $? = 143 ]
+"#;
+
+/// Regression: every user of the host could read and delete the data of the playground.
+#[test]
+fn the_playground_admits_only_its_user() {
+    let cluster = Cluster::prepare(NodeOptions::default()).unwrap();
+    let network = Network::start(cluster.directory()).unwrap();
+    let (room, root) = (env!("CARGO_TARGET_TMPDIR"), env!("CARGO_MANIFEST_DIR"));
+    let script = format!("room='{room}' script='{root}/../tools/playground'{PLAYGROUND}");
+    network.switch_on(1).unwrap().check(&script).unwrap();
+}
+
 /// The scripts build XSAN, so this test cannot run them.
 #[test]
 fn each_command_of_the_readme_is_a_script_or_a_step_of_the_tutorial() {
