@@ -23,6 +23,9 @@ use xsan_protocol::ids::{FencingToken, NodeId, VolumeId};
 use xsan_protocol::map::{Volume, Volumes};
 use xsan_protocol::proto;
 
+/// Most detaches in progress. Opens run in parallel too, and single detaches would fall behind them.
+const DETACHES_MAX: usize = 64;
+
 /// The open volumes of one connection.
 pub struct Attachments {
     inner: Mutex<Inner>,
@@ -43,7 +46,7 @@ struct Inner {
     opening: BTreeSet<String>,
     /// The numbers of the writers that have sessions. Each status replaces this list too.
     writers: BTreeSet<u64>,
-    detaching: Option<VolumeId>,
+    detaching: Vec<VolumeId>,
     /// Volumes whose sessions the data process has ended because it stops.
     cut_off: BTreeSet<VolumeId>,
     /// Clients that have connected before the cluster could record them.
@@ -56,12 +59,8 @@ pub enum Due {
     Attach {
         name: String,
     },
-    /// An open of this volume waits until `end_detach`.
-    Detach {
-        volume: VolumeId,
-        /// The token of this node's attachment.
-        token: FencingToken,
-    },
+    /// Volumes, each with the token of this node's attachment. Their opens wait until `end_detach`.
+    Detach(Vec<(VolumeId, FencingToken)>),
     /// The last writing session of an owner has ended, while other clients keep the volume open.
     EndWriter(ClientOfVolume),
 }
@@ -154,10 +153,12 @@ impl Attachments {
                 || volume.has_path_at(node)
                 || inner.opening.contains(&volume.name) && !has_waiting(volume)
         };
-        let mut stale = inner.attached.iter().map(|id| &volumes[id]).filter(|volume| !is_wanted(volume));
-        if let Some((volume, token)) = stale.find_map(|volume| Some((volume.id, volume.token_for(node)?))) {
-            inner.detaching = Some(volume);
-            return Some(Due::Detach { volume, token });
+        let stale = inner.attached.iter().map(|id| &volumes[id]).filter(|volume| !is_wanted(volume));
+        let tokens = stale.filter_map(|volume| Some((volume.id, volume.token_for(node)?)));
+        let ended = Vec::from_iter(tokens.take(DETACHES_MAX));
+        if !ended.is_empty() {
+            inner.detaching = Vec::from_iter(ended.iter().map(|(volume, _)| *volume));
+            return Some(Due::Detach(ended));
         }
         for volume in inner.attached.iter().map(|id| &volumes[id]) {
             let has_ended = |client: &&proto::VolumeClient| {
@@ -182,14 +183,14 @@ impl Attachments {
     }
 
     pub fn end_detach(&self) {
-        self.lock().detaching = None;
+        self.lock().detaching.clear();
         self.detached.send_modify(|count| *count += 1);
     }
 
     /// Waits until `volume` is not being detached.
     pub async fn wait_for_detach(&self, volume: VolumeId) {
         let mut detached = self.detached.subscribe();
-        while self.lock().detaching == Some(volume) {
+        while self.lock().detaching.contains(&volume) {
             if detached.changed().await.is_err() {
                 return;
             }
@@ -249,7 +250,7 @@ mod tests {
         attachments.on_status(&status(&[1], &[]));
         assert_eq!(attachments.due(&attached, NODE), None);
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
+        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach(vec![(VM, TOKEN)])));
         assert_eq!(attachments.due(&cluster(false), NODE), None);
     }
 
@@ -272,7 +273,7 @@ mod tests {
         assert_eq!(attachments.due(&cluster(false), NODE), None, "its sessions were fenced, and end");
         attachments.on_closed(VM, false);
         assert_eq!(attachments.due(&cluster(false), NODE), None);
-        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
+        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach(vec![(VM, TOKEN)])));
     }
 
     #[test]
@@ -285,14 +286,14 @@ mod tests {
         attachments.on_status(&status(&[], &["vm"]));
         assert_eq!(attachments.due(&attached, NODE), None);
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
+        assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach(vec![(VM, TOKEN)])));
     }
 
     #[tokio::test]
     async fn an_open_waits_for_a_detach_and_attaches_again() {
         let attachments = Attachments::default();
         attachments.on_status(&status(&[], &[]));
-        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach { volume: VM, token: TOKEN }));
+        assert_eq!(attachments.due(&cluster(true), NODE), Some(Due::Detach(vec![(VM, TOKEN)])));
         attachments.on_open("vm");
         let waits = attachments.wait_for_detach(VM);
         tokio::pin!(waits);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -337,15 +338,19 @@ impl LinkServer {
                     break;
                 }
                 let result = match attachments.due(&state, node) {
-                    Some(Due::Detach { volume, token }) => {
-                        let has_clients =
-                            state.clients().of(volume).iter().any(|client| client.token == token.0);
-                        let result = match has_clients && attachments.is_cut_off(volume) {
-                            true => self.end_attachment(cut_off(volume, node, token)).await,
-                            false => self.detach(volume, token, incarnation).await,
+                    Some(Due::Detach(ended)) => {
+                        let state = &state;
+                        let detach = |(volume, token): (VolumeId, FencingToken)| async move {
+                            let has_clients =
+                                state.clients().of(volume).iter().any(|client| client.token == token.0);
+                            match has_clients && attachments.is_cut_off(volume) {
+                                true => self.end_attachment(cut_off(volume, node, token)).await,
+                                false => self.detach(volume, token, incarnation).await,
+                            }
                         };
+                        let results = join_all(ended.into_iter().map(detach)).await;
                         attachments.end_detach();
-                        result
+                        results.into_iter().collect()
                     }
                     Some(Due::EndWriter(writer)) => {
                         self.handle.propose_and_apply(Command::ForgetClient(writer)).await.map(drop)
