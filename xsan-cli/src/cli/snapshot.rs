@@ -109,8 +109,15 @@ pub async fn run(client: &ControlClient, command: SnapshotCommand, as_json: bool
             if !yes && !confirm(&format!("Delete all data written to volume {volume} since {name}?"))? {
                 return Err(Failure::NotConfirmed);
             }
-            let volume =
-                once_closed(|| client.roll_back_file(&name, alone)).await.about("snapshot", &name)?;
+            let volume = once_closed(|| async {
+                if alone {
+                    client.roll_back_file(&name, true).await
+                } else {
+                    client.roll_back_volume(&name).await
+                }
+            })
+            .await
+            .about("snapshot", &name)?;
             describe_changed(client, &volume, as_json, "rolled back").await
         }
     };

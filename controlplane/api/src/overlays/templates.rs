@@ -24,8 +24,10 @@ use crate::error::ApiError;
 use crate::observe::plans::shortened;
 
 const HEADERS_AT_ONCE: usize = 32;
-/// Shorter than the deadline of a client.
-const SEARCH_MAX: Duration = Duration::from_secs(10);
+/// Shorter than `ControlClient::ROLL_BACK_WAIT`, and than the page waits.
+const SEARCH_MAX: Duration = Duration::from_secs(120);
+/// A search ends if no header arrives for this long.
+const HEADER_WAIT: Duration = Duration::from_secs(10);
 /// The cluster learns of a close a moment later.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 const REMEDY: &str = "delete the overlays that are left over, or make a new disk with xsan-cli volume clone; \
@@ -49,12 +51,18 @@ async fn backing_file(context: &Context, name: String) -> Result<Option<(String,
     Ok(find_in_pools(&name, &path).await.map(|base| (name, base)))
 }
 
-/// An unopened file has no header. That of a running guest cannot be read, but the guest holds its backing files.
+/// An unopened file and the raw disk of a guest have no header.
+/// That of a running guest cannot be read, but the guest holds its backing files.
 async fn search(context: &Context) -> Option<Vec<(String, String)>> {
     let state = context.handle.state();
     let files = state.pool_parents().flat_map(|parent| state.pool_files(&parent.libvirt_pool));
+    let is_raw = |file: &Volume| {
+        let mut images = state.guests().of(file.id).flat_map(|guest| &guest.seen().images);
+        images.any(|image| image.volume == file.id.0 && image.format == "raw")
+    };
     let readable = files.filter(|file| {
         may_be_image(&file.name)
+            && !is_raw(file)
             && !state.properties().is_unopened(file.id)
             && state.holds().exclusive(file).next().is_none()
     });
@@ -62,10 +70,12 @@ async fn search(context: &Context) -> Option<Vec<(String, String)>> {
     let mut headers =
         stream::iter(names).map(|name| backing_file(context, name)).buffer_unordered(HEADERS_AT_ONCE);
     let mut overlays = Vec::new();
-    while let Some(header) = headers.next().await {
+    while let Some(header) = timeout(HEADER_WAIT, headers.next()).await.ok()? {
         match header {
             Ok(found) => overlays.extend(found),
-            Err(error) if [Code::Timeout, Code::Unreachable, Code::NoQuorum].contains(&error.code()) => {
+            Err(error)
+                if [Code::Busy, Code::Timeout, Code::Unreachable, Code::NoQuorum].contains(&error.code()) =>
+            {
                 return None;
             }
             // The file is in use, gone or a standby's.
