@@ -26,7 +26,7 @@ const RARE: [&str; 7] = [
 /// Seeds without a special reason.
 const ORDINARY: std::ops::Range<u64> = 31..61;
 /// Seeds with faults that are rare elsewhere: excluded or lost hosts, cancelled removals, damaged stores, dropped members.
-const WITH_RARE_FAULTS: [u64; 14] = [13, 15, 27, 69, 74, 93, 108, 124, 136, 149, 159, 165, 192, 102_178];
+const WITH_RARE_FAULTS: [u64; 15] = [13, 15, 27, 69, 74, 93, 108, 119, 124, 136, 149, 159, 165, 192, 102_178];
 
 fn run(seed: u64) -> Summary {
     match xsan_sim::run(&Plan::of(seed)) {
