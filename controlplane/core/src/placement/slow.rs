@@ -5,6 +5,7 @@
 //! The Raft leader keeps these reports and counts a node as slow when two nodes report it.
 //! One of the two reports may come from the slow node itself.
 //! One report is not enough: a node with a slow link finds all its peers slow and would demote them.
+//! For the same reason, the report of a slow node cannot make a further node slow.
 //!
 //! The operator decides what follows, with `cluster set slow-nodes`:
 //! - `report`, the default, only shows slow nodes in `health` and in the events.
@@ -65,9 +66,11 @@ impl SlowNodes {
 
     /// Returns the nodes that count as slow now.
     pub fn at(&mut self, now: BootTime) -> BTreeSet<NodeId> {
+        let known = BTreeSet::from_iter(self.slow.keys().copied());
         self.reports.retain(|node, witnesses| {
             witnesses.retain(|_, at| now.since(*at) < SLOW_REPORT_AGE_MAX);
-            if witnesses.len() >= WITNESSES_MIN {
+            let counts = |witness: &&NodeId| known.contains(node) || !known.contains(witness);
+            if witnesses.keys().filter(counts).count() >= WITNESSES_MIN {
                 self.slow.insert(*node, now);
             }
             !witnesses.is_empty()
@@ -93,6 +96,20 @@ mod tests {
         assert_eq!(slow.at(now), BTreeSet::new());
         slow.on_report(now, NODES[1], [NODES[2]]);
         assert_eq!(slow.at(now), [NODES[2]].into());
+    }
+
+    /// Regression: beside a slow link, one brief delay had a sound node demoted in place of the slow one.
+    #[test]
+    fn a_slow_node_is_no_witness_against_its_peers() {
+        let mut slow = SlowNodes::default();
+        let now = BootTime(1);
+        slow.on_report(now, NODES[2], [NODES[0], NODES[1]]);
+        NODES[..2].iter().for_each(|witness| slow.on_report(now, *witness, [NODES[2]]));
+        assert_eq!(slow.at(now), [NODES[2]].into());
+        slow.on_report(now, NODES[1], [NODES[0]]);
+        assert_eq!(slow.at(now), [NODES[2]].into());
+        slow.on_report(now, NODES[0], [NODES[0]]);
+        assert_eq!(slow.at(now), [NODES[0], NODES[2]].into(), "two sound witnesses still count");
     }
 
     #[test]
