@@ -194,7 +194,7 @@ async fn roll_back(
     if !guest.is_active() {
         let _ = timeout(super::CLOSE_WAIT, context.handle.watch_state().wait_for(is_closed)).await;
     }
-    // The record may still show a guest as running that has ended. Only the state knows whether its disks are in use.
+    // The record can say "running" after the guest has ended, so a trial of the command decides whether the disks are in use.
     context.handle.state().tried(&command(&guest, node, step.clone())).map_err(ApiError::Refused)?;
     let _turn = crate::overlays::check_roll_back(context, caller, &together).await?;
     if !request.dry_run {

@@ -24,11 +24,11 @@ use crate::error::ApiError;
 use crate::observe::plans::shortened;
 
 const HEADERS_AT_ONCE: usize = 32;
-/// Shorter than `ControlClient::ROLL_BACK_WAIT`, and than the page waits.
+/// Time limit of a search. It is shorter than `ControlClient::ROLL_BACK_WAIT` and the page's timeout.
 const SEARCH_MAX: Duration = Duration::from_secs(120);
 /// A search ends if no header arrives for this long.
 const HEADER_WAIT: Duration = Duration::from_secs(10);
-/// The cluster learns of a close a moment later.
+/// Longest wait for the detaches that follow the checks.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 const REMEDY: &str = "delete the overlays that are left over, or make a new disk with xsan-cli volume clone; \
                       if you roll all its overlays back too, run xsan-cli snapshot rollback with --alone";
@@ -51,8 +51,9 @@ async fn backing_file(context: &Context, name: String) -> Result<Option<(String,
     Ok(find_in_pools(&name, &path).await.map(|base| (name, base)))
 }
 
-/// An unopened file and the raw disk of a guest have no header.
-/// That of a running guest cannot be read, but the guest holds its backing files.
+/// Reads the headers of all pools' files, except those of unopened files and of guests' raw disks.
+///
+/// A running guest's disk cannot be opened. The guest holds its backing files, so the state refuses their rollback.
 async fn search(context: &Context) -> Option<Vec<(String, String)>> {
     let state = context.handle.state();
     let files = state.pool_parents().flat_map(|parent| state.pool_files(&parent.libvirt_pool));
@@ -110,7 +111,7 @@ fn overlays_on(last: &Search, caller: &Caller, file: &Volume, files: &[&Volume])
         .collect()
 }
 
-/// Checks the rollback of volumes to these snapshots. The caller keeps the result until that rollback has ended.
+/// Checks the rollback of volumes to these snapshots. The caller holds the returned lock until the rollback has ended.
 pub(crate) async fn check_roll_back(
     context: &Context,
     caller: &Caller,
@@ -123,7 +124,7 @@ pub(crate) async fn check_roll_back(
         Some((volumes.get(&then.snapshot_of?)?, then))
     }));
     let files = Vec::from_iter(pairs.iter().map(|(file, _)| *file));
-    // Any other volume is a backing file only after an external snapshot of libvirt.
+    // A volume outside the pools is a backing file only after an external snapshot of libvirt.
     if !files.iter().any(|file| file.name.contains('/') || is_below_a_guest(&state, file.id, &files)) {
         return Ok(None);
     }
@@ -157,7 +158,9 @@ pub(crate) async fn check_roll_back(
     verdict.map(|()| Some(last))
 }
 
-/// Waits until the cluster knows that this node has closed what it has opened since `before`. The next command may delete that.
+/// Waits until the state shows no attachment of this node that is newer than `before`.
+///
+/// The checks open files and snapshots. Their attachments would make the rollback fail, or a deletion right after a refusal.
 async fn await_closes(context: &Context, before: &ClusterState) {
     let node = context.handle.node();
     let is_open = |volume: &Volume| volume.attached_nodes.contains(&node);

@@ -450,7 +450,8 @@ impl ClusterState {
         Ok(Reply::Volume(Box::new(self.set_name(id, name, touched))))
     }
 
-    /// Whether the file of a snapshot had another name when that was taken. The headers of that moment then meant another file.
+    /// Whether a snapshot's file had another name when the snapshot was taken.
+    /// An overlay of that moment which names the file's present name then referred to a different file.
     pub fn had_other_name(&self, snapshot: &Volume) -> bool {
         let (file, _) = snapshot.name.split_once('@').unwrap_or_default();
         ![0, crc64(file.as_bytes())].contains(&self.volumes.get(snapshot.id).taken_as)
