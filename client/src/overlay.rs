@@ -7,8 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
+use xsan_protocol::error::Code;
 use xsan_protocol::units::SECTOR_SIZE;
 
+use crate::control::ControlClient;
 use crate::volume::{Readable, VolumeError};
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
@@ -120,10 +122,19 @@ async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
     }
 }
 
-/// The name of a volume's backing file in qcow2, QED or VMDK, also beside a data file.
-pub async fn any_backing_of(disk: &impl Readable) -> Result<Option<String>, VolumeError> {
-    let head = head_of(disk).await?;
-    Ok(backing_of(&head).or_else(|| other_backing_of(&head)))
+/// The name of the backing file in qcow2, QED or VMDK, also beside a data file.
+pub fn any_backing_of(start: &[u8]) -> Option<String> {
+    let head = &start[..start.len().min(HEAD_BYTES as usize)];
+    backing_of(head).or_else(|| other_backing_of(head))
+}
+
+/// Reads the header of an open file, and tells the cluster its backing file. Below feature level 8, nothing is recorded.
+pub async fn note_header(client: &ControlClient, name: &str, disk: &impl Readable) -> Result<(), VolumeError> {
+    let path = any_backing_of(&head_of(disk).await?).unwrap_or_default();
+    match client.note_backing_file(name, &path).await {
+        Err(error) if matches!(error.code(), Code::UpgradeUnfinished | Code::Unsupported) => Ok(()),
+        noted => noted.map_err(|source| VolumeError::Cluster { volume: name.to_owned(), source }),
+    }
 }
 
 /// Reads the header of a volume.

@@ -1,16 +1,11 @@
 //! Calls about volumes, policies and snapshots.
 
-use std::time::Duration;
-
 use xsan_protocol::{calls, proto};
 
 use super::ControlClient;
 use crate::error::ClientError;
 
 impl ControlClient {
-    /// How long a rollback in a pool may take. The node reads the headers of the other files for up to two minutes.
-    pub const ROLL_BACK_WAIT: Duration = Duration::from_secs(135);
-
     pub async fn list_volumes(&self) -> Result<Vec<proto::VolumeStatus>, ClientError> {
         self.list_volumes_with_prefix("").await
     }
@@ -67,8 +62,7 @@ impl ControlClient {
     ///
     /// An overlay in a pool is refused, unless its backing files have their content of that moment.
     pub async fn roll_back_volume(&self, snapshot: &str) -> Result<proto::Volume, ClientError> {
-        let wait = if snapshot.contains('/') { Self::ROLL_BACK_WAIT } else { Duration::ZERO };
-        self.with_timeout_at_least(wait).roll_back_file(snapshot, false).await
+        self.roll_back_file(snapshot, false).await
     }
 
     /// Creates a volume with the content of a snapshot. An overlay in a pool is refused.

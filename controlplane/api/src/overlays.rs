@@ -16,8 +16,7 @@ use xsan_protocol::map::Volume;
 
 use super::Context;
 use super::error::ApiError;
-pub use templates::Headers;
-pub(crate) use templates::check_roll_back;
+pub(crate) use templates::{check_roll_back, note_backing_file};
 
 const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";
 

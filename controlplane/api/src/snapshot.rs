@@ -44,10 +44,9 @@ handlers! {
     FlushSnapshot => |node, r| flush_again(node, r).await;
     DeleteSnapshot => |node, r| delete(node, &r.name).await;
     RollBackVolume => |node, r, by| {
-        let _turn = match r.alone {
-            true => None,
-            false => overlays::check_roll_back(node, &by.caller, &[find(node, &r.snapshot).await?]).await?,
-        };
+        if !r.alone {
+            overlays::check_roll_back(node, &by.caller, &[find(node, &r.snapshot).await?]).await?;
+        }
         roll_back(node, &r.snapshot, None).await
     };
     CloneSnapshot => |node, r| clone(node, r).await;

@@ -289,6 +289,28 @@ mod tests {
         assert_eq!(attachments.due(&attached, NODE), Some(Due::Detach(vec![(VM, TOKEN)])));
     }
 
+    #[test]
+    fn closed_volumes_are_detached_together_up_to_the_limit() {
+        use xsan_control_core::state::command::NewVolume;
+        let mut state = cluster(false);
+        for index in 0..=DETACHES_MAX {
+            let volume = format!("disk-{index}");
+            let new = NewVolume { request: 100 + index as u64, ..xsan_control_core::sample::new_volume(&volume, 3) };
+            state.apply(&Command::CreateVolume(new.into()));
+            state.apply(&Command::Attach(Attach { volume, node: NODE.0, incarnation: 2 }));
+        }
+        let attachments = Attachments::default();
+        let detached = |open: &[u32]| {
+            attachments.on_status(&status(open, &[]));
+            let Some(Due::Detach(ended)) = attachments.due(&state, NODE) else { panic!("no detach is due") };
+            Vec::from_iter(ended.into_iter().map(|(volume, _)| volume))
+        };
+        assert_eq!(detached(&[]).len(), DETACHES_MAX);
+        let open = state.map().volume_named("disk-0").unwrap().id;
+        let ended = detached(&[open.0]);
+        assert!(ended.len() == DETACHES_MAX && !ended.contains(&open));
+    }
+
     #[tokio::test]
     async fn an_open_waits_for_a_detach_and_attaches_again() {
         let attachments = Attachments::default();

@@ -312,6 +312,15 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         "xsan-cli snapshot rollback images/base@s --yes --alone; xsan-cli snapshot rollback images/old@s --yes",
         "old",
     );
+    // The restore and the clone have recorded their own backing files.
+    for name in ["copy", "top-s"] {
+        let base = format!("images/{name}.backing-1");
+        cluster.run(&format!("snapshot create {base}@b")).unwrap();
+        run_tool("qemu-io", ["-f", "raw", "-c", "write -P 1 1M 4k", &file(&format!("{name}.backing-1"))]).unwrap();
+        let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback {base}@b --yes"));
+        refusal.refused_with(&[Code::DiskIncomplete], &[&format!("file of images/{name}")]).unwrap();
+        cluster.run(&format!("snapshot delete {base}@b --yes")).unwrap();
+    }
     // In place, a backing file with the saved content is kept.
     let again = "for file in top top.backing-1; do xsan-cli volume delete images/$file --yes; done
         xsan-cli backup restore images/top -r backups";
@@ -381,6 +390,17 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     .unwrap();
     let refusal = shell(&cluster, "xsan-cli snapshot create images/text.vmdk@s");
     refusal.refused_with(&[Code::DiskIncomplete], &["data file"]).unwrap();
+    // The record of an overlay ends with its header. A read finds the header that has arrived through plain NBD.
+    let roll_back = || shell(&cluster, "xsan-cli snapshot rollback images/base.qed@s --yes");
+    let header = cluster.content(0, "images/top.qed", 4096).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qed", &file("top.qed"), "1M"]).unwrap();
+    roll_back().succeeded().unwrap();
+    run_tool("qemu-io", ["-c", "write 0 4k", &file("base.qed")]).unwrap();
+    let mut disk = cluster.connect(0, "images/top.qed").unwrap();
+    disk.write(0, &header).unwrap();
+    drop(disk);
+    fs::read(file("top.qed")).unwrap();
+    roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/top.qed"]).unwrap();
     // A guest has written the header of an overlay to its raw disk.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();
     let raw =

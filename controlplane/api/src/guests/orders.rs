@@ -196,7 +196,7 @@ async fn roll_back(
     }
     // The record can say "running" after the guest has ended, so a trial of the command decides whether the disks are in use.
     context.handle.state().tried(&command(&guest, node, step.clone())).map_err(ApiError::Refused)?;
-    let _turn = crate::overlays::check_roll_back(context, caller, &together).await?;
+    crate::overlays::check_roll_back(context, caller, &together).await?;
     if !request.dry_run {
         commit(context, &guest, node, step).await?;
     }

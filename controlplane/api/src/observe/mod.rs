@@ -78,7 +78,6 @@ pub struct Context {
     pub history: history::History,
     pub probes: Probes,
     pub smart: Smart,
-    pub headers: crate::overlays::Headers,
     pub problems: Problems,
     pub asked_peers: AskedPeers,
     pub last_backup: LastBackup,

@@ -13,7 +13,7 @@ use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::Volume;
 use xsan_formats::proto::{self, FileResize};
 
-use super::command::{NewVolume, Reply, ServePool};
+use super::command::{NewVolume, Reply, ServePool, SetBackingFile};
 use super::error::StateError;
 use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
@@ -152,6 +152,31 @@ impl ClusterState {
         self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?;
         self.volumes.set_owner(id, set.owner, touched);
         Ok(Reply::Done)
+    }
+
+    /// The volumes whose headers name this file as their backing file.
+    pub fn overlays_on<'a>(&'a self, file: &'a Volume) -> impl Iterator<Item = &'a Volume> {
+        let volumes = self.volumes.built_on(&file.name).map(|id| &self.map.volumes[&id]);
+        volumes.filter(|one| one.snapshot_of.is_none() && !self.volumes.is_retired(one.id))
+    }
+
+    pub(super) fn set_backing_file(
+        &mut self,
+        set: &SetBackingFile,
+        touched: &mut Touched,
+    ) -> Result<Reply, StateError> {
+        let id = self.changeable(VolumeId(set.volume))?.id;
+        self.note_backing_file(id, &set.file, touched);
+        Ok(Reply::Done)
+    }
+
+    /// A name that is too long for a volume counts as no backing file.
+    pub(super) fn note_backing_file(&mut self, id: VolumeId, file: &str, touched: &mut Touched) {
+        let file = if file.len() <= NAME_BYTES_MAX { file } else { "" };
+        if self.feature_level() >= FeatureLevel::SAFE_DEFAULTS && self.volumes.backing_file(id) != file {
+            self.volumes.set_backing_file(id, file);
+            touched.volumes.insert(id);
+        }
     }
 
     /// Changes the size of a file for a program that has it open.

@@ -228,6 +228,7 @@ impl ClusterState {
                 ..VolumePrivate::default()
             },
         );
+        self.volumes.copy_backing_file(of, id);
         self.tasks.on_snapshot_taken(request, id);
         self.on_file_snapshot_taken(of, touched);
         touched.volumes.insert(id);
@@ -316,6 +317,7 @@ impl ClusterState {
         };
         self.volumes.insert(id, own);
         self.volumes.set_earlier(id, self.volumes.earlier(origin).cloned());
+        self.volumes.copy_backing_file(VolumeId(new.snapshot), id);
         touched.volumes.insert(id);
         Ok(volume)
     }
@@ -360,6 +362,7 @@ impl ClusterState {
         // A guest on a host that was cut off must not continue with other content.
         self.locks.clear(volume);
         self.volumes.edit(volume).ends_clean = self.volumes.ends_clean(id);
+        self.volumes.copy_backing_file(id, volume);
         self.tasks.on_rolled_back(volume);
         self.note_drop(touched);
         Ok(reply)

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, RwLock};
+use xsan_client::overlay::HEAD_BYTES;
 use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Payload};
 use xsan_common::net::reconnect::Reconnecting;
 use xsan_protocol::proto::{FileLock, FileResize, FileUse};
@@ -28,6 +29,7 @@ use super::locks::{Holder, LockRequest, Locks, OwnerRecord};
 use super::names::{Names, whole_sectors};
 use crate::signals::{self, Signals};
 
+mod header;
 mod holes;
 mod seek;
 mod zeroes;
@@ -35,7 +37,7 @@ mod zeroes;
 const SECTOR: u64 = SECTOR_SIZE as u64;
 const PAGE: u64 = PAGE_SIZE as u64;
 /// libvirt's `VIR_STORAGE_MAX_HEADER`.
-const HEADER_BYTES: u32 = 0x8200;
+const PROBE_BYTES: u32 = 0x8200;
 /// Longest range that is zeroed at once.
 const RANGE_MAX: u64 = 1 << 30;
 /// How long a request waits while another owner has the volume.
@@ -80,6 +82,8 @@ struct SharedVolume {
     holes: std::sync::Mutex<holes::Holes>,
     /// Held by the search that adds to `holes`.
     searching: Mutex<()>,
+    /// The path that was last reported as the backing file. Held during a report, so that reports keep their order.
+    backing: Mutex<Option<String>>,
 }
 
 /// The reason why a volume is not open.
@@ -93,7 +97,7 @@ impl File {
     /// Returns a file without a handle.
     pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks, holds: Holds) -> Self {
         let (disk, size_bytes, change) = (Reconnecting::default(), AtomicU64::new(0), Mutex::default());
-        let (requests, holes, searching) = Default::default();
+        let (requests, holes, searching, backing) = Default::default();
         let volume = SharedVolume {
             ino,
             socket,
@@ -106,6 +110,7 @@ impl File {
             holds,
             holes,
             searching,
+            backing,
         };
         Self {
             volume: Arc::new(volume),
@@ -201,7 +206,7 @@ impl File {
             return Err(libc::EBUSY);
         }
         drop(request);
-        self.read(0, HEADER_BYTES).await.map(drop)
+        self.read(0, PROBE_BYTES).await.map(drop)
     }
 
     fn log(&self, error: &DiskError) {
@@ -353,6 +358,9 @@ impl File {
         let from = offset - offset % SECTOR;
         let whole = (whole_sectors(end) - from) as u32;
         let data = self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await?;
+        if offset == 0 {
+            Box::pin(self.on_header_read(&data)).await?;
+        }
         let wanted = &data[(offset - from) as usize..(end - from) as usize];
         Ok(if wanted.len() == data.len() { data } else { wanted.to_vec().into() })
     }
@@ -368,10 +376,15 @@ impl File {
             Box::pin(self.grow(end, FileResize::Grow)).await?;
         }
         if offset.is_multiple_of(SECTOR) && end.is_multiple_of(SECTOR) {
-            return self.write_sectors(offset, data).await;
+            self.write_sectors(offset, data).await?;
+        } else {
+            let _alone = self.volume.change.lock().await;
+            Box::pin(self.patch(offset, data)).await?;
         }
-        let _alone = self.volume.change.lock().await;
-        Box::pin(self.patch(offset, data)).await
+        if offset < HEAD_BYTES {
+            Box::pin(self.on_header_changed()).await?;
+        }
+        Ok(())
     }
 
     /// Writes parts of sectors. The caller holds `change`.
@@ -475,11 +488,13 @@ impl File {
     async fn erase(&self, offset: u64, end: u64) -> Result<(), Errno> {
         let (first, last) = (whole_sectors(offset), end - end % SECTOR);
         if first > last {
-            return self.patch(offset, &vec![0; (end - offset) as usize]).await;
+            self.patch(offset, &vec![0; (end - offset) as usize]).await?;
+        } else {
+            self.patch(offset, &vec![0; (first - offset) as usize]).await?;
+            self.patch(last, &vec![0; (end - last) as usize]).await?;
+            self.zero_sectors(first, last).await?;
         }
-        self.patch(offset, &vec![0; (first - offset) as usize]).await?;
-        self.patch(last, &vec![0; (end - last) as usize]).await?;
-        self.zero_sectors(first, last).await
+        if offset < HEAD_BYTES { self.on_header_changed().await } else { Ok(()) }
     }
 
     async fn zero_sectors(&self, mut at: u64, end: u64) -> Result<(), Errno> {

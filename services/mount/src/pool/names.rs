@@ -351,6 +351,13 @@ impl Names {
         Ok(run.unwrap_or(0))
     }
 
+    /// Records the path that the header of an open file has for its backing file. Empty: it has none.
+    pub async fn note_backing_file(&self, ino: u64, path: &str) -> Result<(), Errno> {
+        let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
+        let note = async || if_supported(self.client.note_backing_file(&name, path).await);
+        for_content(&name, &note).await.map(drop)
+    }
+
     /// Changes the size of an open file's volume. To shrink it, the caller has removed the data behind the new end.
     ///
     /// `run`: the result of `use_file`, for a shrink.

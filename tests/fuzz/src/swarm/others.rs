@@ -33,6 +33,10 @@ fn of_defaults(own: &mut History) -> Option<Command> {
     Some(match own.below(4) {
         0 => Command::SetWrittenCount(SetWrittenCount { node, replica_count: own.below(4) }),
         1 => Command::GrowVolume(GrowVolume { volume }),
+        2 if own.coin() => {
+            let file = if own.coin() { own.volume()?.name } else { String::new() };
+            Command::SetBackingFile(proto::command::SetBackingFile { volume, file })
+        }
         _ => Command::RetireVolume(RetireVolume { volume, unix_ms: sample::NOW_UNIX_MS }),
     })
 }

@@ -230,6 +230,7 @@ pub fn commands() -> Vec<Command> {
             size_bytes: 2 << 30,
             allow_shrink: false,
         }),
+        Command::SetBackingFile(proto::command::SetBackingFile { volume: 2, file: "pool/base".to_owned() }),
         Command::RetireVolume(proto::command::RetireVolume { volume: 2, unix_ms: 2 }),
         Command::DeleteVolume(DeleteVolume { volume: 2 }),
         Command::RenameVolume(RenameVolume { volume: 2, name: "db-2".to_owned() }),

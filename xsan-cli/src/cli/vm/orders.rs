@@ -141,7 +141,6 @@ pub async fn roll_back(
     yes: bool,
     as_json: bool,
 ) -> Result<String, Failure> {
-    let client = client.with_timeout_at_least(ControlClient::ROLL_BACK_WAIT);
     let request = |dry_run| RollBackGuestRequest { guest: vm.to_owned(), snapshot: name.to_owned(), dry_run };
     if !yes {
         let plan = client.roll_back_guest(request(true)).await.about("guest", vm)?;

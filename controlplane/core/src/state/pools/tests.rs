@@ -82,3 +82,33 @@ fn a_pool_exists_as_long_as_it_has_files() {
     apply(&mut state, Command::DeleteVolume(DeleteVolume { volume: parent.0 })).expect("the pool is empty");
     assert_eq!(state.pool_parents().count(), 0);
 }
+
+#[test]
+fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
+    use crate::state::command::{CloneSnapshot, EndSnapshot, NewSnapshots, RollBack};
+    let (mut state, _) = cluster();
+    let [base, top] = ["pool/base", "pool/top"].map(|name| create(&mut state, name, 0).unwrap());
+    let set = |file: &str| Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into() });
+    let overlays = |state: &ClusterState| {
+        Vec::from_iter(state.overlays_on(&state.map.volumes[&base]).map(|one| one.name.clone()))
+    };
+    apply(&mut state, set("pool/base")).unwrap();
+    assert!(overlays(&state).is_empty(), "an earlier level has no such record");
+    state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
+    apply(&mut state, set("pool/base")).unwrap();
+    let new = NewSnapshots { snapshots: vec![(top, "s".into())], created_unix_ms: 1, request: 7, content_id: 0 };
+    apply(&mut state, Command::BeginSnapshot(new.into())).unwrap();
+    apply(&mut state, Command::EndSnapshot(EndSnapshot { request: 7, taken: true })).unwrap();
+    assert_eq!(overlays(&state), ["pool/top"]);
+
+    apply(&mut state, set("")).unwrap();
+    assert!(overlays(&state).is_empty());
+    let snapshot = state.map.volume_named("pool/top@s").unwrap().id.0;
+    let clone = CloneSnapshot { snapshot, name: "pool/clone".into(), created_unix_ms: 2, request: 8 };
+    apply(&mut state, Command::CloneSnapshot(clone)).unwrap();
+    apply(&mut state, Command::RollBack(RollBack { snapshot })).unwrap();
+    assert_eq!(overlays(&state), ["pool/top", "pool/clone"]);
+    let volume = state.map.volume_named("pool/clone").unwrap().id.0;
+    apply(&mut state, Command::DeleteVolume(DeleteVolume { volume })).unwrap();
+    assert_eq!(overlays(&state), ["pool/top"]);
+}

@@ -60,6 +60,9 @@ pub struct Properties {
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     /// The deleted volumes that still carry snapshots.
     retired: OrdSet<VolumeId>,
+    /// The backing file of each overlay, and of each snapshot of one. It is a name, because a header has a name too.
+    backing_files: OrdMap<VolumeId, String>,
+    by_backing_file: OrdSet<(String, VolumeId)>,
 }
 
 impl Properties {
@@ -132,6 +135,35 @@ impl Properties {
         self.get(snapshot).request
     }
 
+    /// The file of a pool that the header of a volume or snapshot names. Empty: none is known.
+    pub fn backing_file(&self, id: VolumeId) -> &str {
+        self.backing_files.get(&id).map_or("", String::as_str)
+    }
+
+    /// The volumes and snapshots whose headers name `file`.
+    pub(in crate::state) fn built_on(&self, file: &str) -> impl Iterator<Item = VolumeId> {
+        let ends = (file.to_owned(), VolumeId(0))..=(file.to_owned(), VolumeId(u32::MAX));
+        self.by_backing_file.range(ends).map(|(_, id)| *id)
+    }
+
+    /// The caller touches the volume.
+    pub(in crate::state) fn set_backing_file(&mut self, id: VolumeId, file: &str) {
+        if let Some(old) = self.backing_files.remove(&id) {
+            self.by_backing_file.remove(&(old, id));
+        }
+        if !file.is_empty() {
+            self.backing_files.insert(id, file.to_owned());
+            self.by_backing_file.insert((file.to_owned(), id));
+        }
+    }
+
+    /// Follows content that `to` gets from `from`. A snapshot of an earlier release has no record, and changes nothing.
+    pub(in crate::state) fn copy_backing_file(&mut self, from: VolumeId, to: VolumeId) {
+        if let Some(file) = self.backing_files.get(&from).cloned() {
+            self.set_backing_file(to, &file);
+        }
+    }
+
     pub(in crate::state) fn ends_clean(&self, id: VolumeId) -> bool {
         self.get(id).ends_clean
     }
@@ -191,6 +223,7 @@ impl Properties {
         }
         self.earlier.remove(&id);
         self.retired.remove(&id);
+        self.set_backing_file(id, "");
     }
 
     /// This part's fields of a volume's record.
@@ -214,6 +247,7 @@ impl Properties {
             local_node: own.local_node.map_or(0, |node| node.0),
             accepted_losses: own.accepted_losses,
             taken_as: own.taken_as,
+            backing_file: self.backing_file(id).to_owned(),
             earlier: self.earlier(id).cloned(),
             is_retired: self.is_retired(id),
             ..VolumeRecord::default()
@@ -242,6 +276,7 @@ impl Properties {
         };
         self.insert(id, own);
         self.set_earlier(id, record.earlier.clone());
+        self.set_backing_file(id, &record.backing_file);
         self.set_retired(id, record.is_retired, &mut Touched::default());
     }
 
@@ -254,6 +289,9 @@ impl Properties {
         let requests =
             self.records.iter().filter(|(_, one)| one.request != 0).map(|(id, one)| (one.request, *id));
         rule("volumes are found by their requests", self.by_request == requests.collect())?;
+        let overlays = self.backing_files.iter().map(|(id, file)| (file.clone(), *id));
+        rule("overlays are found by their backing files", self.by_backing_file == overlays.collect())?;
+        rule("only volumes have backing files", self.backing_files.keys().all(|id| map.volumes.get(id).is_some()))?;
         let is_moving = |id| {
             let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));
             one.is_some_and(|one| one.stage != MoveStage::Done)

@@ -1,0 +1,44 @@
+//! Tells the cluster the backing file that the header of an image names. The check of a rollback needs that record.
+//!
+//! Invariant: a change of the header is answered only after its report. A repeated request reports it again.
+
+use std::sync::atomic::Ordering;
+
+use xsan_client::overlay::{HEAD_BYTES, any_backing_of, may_be_image};
+
+use super::{Errno, File};
+
+impl File {
+    fn may_be_image(&self) -> bool {
+        self.volume.names.name_of(self.volume.ino).is_ok_and(|name| may_be_image(&name))
+    }
+
+    /// Reports an overlay that a client of NBD has written. libvirt reads each header when it refreshes a pool.
+    ///
+    /// A read never ends a record: another host may have written a header since.
+    pub(super) async fn on_header_read(&self, start: &[u8]) -> Result<(), Errno> {
+        let Some(path) = any_backing_of(start).filter(|_| self.may_be_image()) else { return Ok(()) };
+        let mut reported = self.volume.backing.lock().await;
+        if reported.is_none() {
+            self.volume.names.note_backing_file(self.volume.ino, &path).await?;
+            *reported = Some(path);
+        }
+        Ok(())
+    }
+
+    /// Reads the header again, because a program may write it in parts.
+    pub(super) async fn on_header_changed(&self) -> Result<(), Errno> {
+        if !self.may_be_image() {
+            return Ok(());
+        }
+        let mut reported = self.volume.backing.lock().await;
+        let bytes = self.volume.size_bytes.load(Ordering::Relaxed).min(HEAD_BYTES) as u32;
+        let head = self.repeat(|disk| async move { disk.read(0, bytes).await }).await?;
+        let path = any_backing_of(&head).unwrap_or_default();
+        if reported.as_ref() != Some(&path) {
+            self.volume.names.note_backing_file(self.volume.ino, &path).await?;
+            *reported = Some(path);
+        }
+        Ok(())
+    }
+}
