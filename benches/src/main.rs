@@ -15,6 +15,7 @@ mod scale;
 mod shared;
 mod speed;
 mod volumes;
+mod wide;
 
 use std::process::ExitCode;
 
@@ -34,6 +35,7 @@ enum Measurement {
     Pair(pair::Arguments),
     Scale(scale::Arguments),
     Volumes(volumes::Arguments),
+    Wide(wide::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -48,6 +50,7 @@ fn main() -> ExitCode {
         Measurement::Pair(arguments) => pair::run(arguments),
         Measurement::Scale(arguments) => scale::run(&arguments),
         Measurement::Volumes(arguments) => volumes::run(&arguments),
+        Measurement::Wide(arguments) => wide::run(arguments),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
