@@ -85,8 +85,12 @@ impl Open {
 
     /// Puts the writes so far on stable media.
     pub async fn flush(&self) {
+        let begun = self.state().flushes_begun;
         let _flushing = self.flushing.lock().await;
-        self.flush_held().await;
+        // A flush that began meanwhile had these writes. Another one would carry only a few newer ones.
+        if self.state().flushes_ended <= begun {
+            self.flush_held().await;
+        }
     }
 
     /// Makes the writes so far stable, and visible to other clients.
@@ -132,20 +136,22 @@ impl Open {
     }
 
     async fn flush_held(&self) {
-        let (runs, size_bytes, modified) = {
+        let (runs, size_bytes, modified, number) = {
             let mut state = self.state();
             if !std::mem::take(&mut state.has_news) {
                 return;
             }
             let runs = Arc::new(state.dirty.take());
             state.flying = Some(Arc::clone(&runs));
-            (runs, state.size_bytes, state.modified)
+            state.flushes_begun += 1;
+            (runs, state.size_bytes, state.modified, state.flushes_begun)
         };
         let placed = match self.write_runs(&runs, size_bytes).await {
             Ok(placed) => placed,
             Err(refusal) => return self.fail(refusal),
         };
         let state = &mut *self.state();
+        state.flushes_ended = number;
         match placed {
             Placed::Inline(bytes) => (state.inline, state.stored.has_inline) = (bytes, true),
             Placed::Extents(extents) => {

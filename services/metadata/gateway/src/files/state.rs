@@ -46,6 +46,9 @@ pub struct State {
     pub deferred: Option<LateChange>,
     /// The content or the size has changed since the last flush began.
     pub has_news: bool,
+    /// The number of the last flush that has begun, and of the last one that has succeeded.
+    pub flushes_begun: u64,
+    pub flushes_ended: u64,
     pub dirty: Runs,
     pub flying: Option<Arc<Runs>>,
     pub stored: Stored,
@@ -81,6 +84,8 @@ impl State {
             modified: None,
             deferred: None,
             has_news: false,
+            flushes_begun: 0,
+            flushes_ended: 0,
             dirty: Runs::new(dirty_total),
             flying: None,
             stored: Stored::default(),
