@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use xsan_protocol::error::Code;
@@ -20,6 +20,8 @@ const NAME_BYTES_MAX: u64 = 1023;
 const VMDK_TEXT: &[u8] = b"# Disk DescriptorFile";
 /// A path may lead into a mount that hangs.
 const PATH_WAIT: Duration = Duration::from_secs(20);
+/// The report of a header waits for the cluster as long as a write waits for a connection.
+const NOTE_WAIT: Duration = Duration::from_secs(60);
 
 /// The words for [`Need::DataFile`] in a point.
 pub const DATA_FILE: &str = "its data file";
@@ -128,12 +130,29 @@ pub fn any_backing_of(start: &[u8]) -> Option<String> {
     backing_of(head).or_else(|| other_backing_of(head))
 }
 
+/// The name of the backing file of an open volume. Empty: it is no overlay.
+pub async fn read_backing(disk: &impl Readable) -> Result<String, VolumeError> {
+    Ok(any_backing_of(&head_of(disk).await?).unwrap_or_default())
+}
+
 /// Reads the header of an open file, and tells the cluster its backing file. Below feature level 8, nothing is recorded.
-pub async fn note_header(client: &ControlClient, name: &str, disk: &impl Readable) -> Result<(), VolumeError> {
-    let path = any_backing_of(&head_of(disk).await?).unwrap_or_default();
-    match client.note_backing_file(name, &path).await {
-        Err(error) if matches!(error.code(), Code::UpgradeUnfinished | Code::Unsupported) => Ok(()),
-        noted => noted.map_err(|source| VolumeError::Cluster { volume: name.to_owned(), source }),
+pub async fn note_header(
+    client: &ControlClient,
+    name: &str,
+    disk: &impl Readable,
+) -> Result<(), VolumeError> {
+    let (path, started) = (read_backing(disk).await?, Instant::now());
+    loop {
+        match client.note_backing_file(name, &path).await {
+            Err(error) if matches!(error.code(), Code::UpgradeUnfinished | Code::Unsupported) => {
+                return Ok(());
+            }
+            Err(error)
+                if (error.is_silence() || error.code() == Code::NoQuorum)
+                    && started.elapsed() < NOTE_WAIT => {}
+            noted => return noted.map_err(|source| VolumeError::Cluster { volume: name.to_owned(), source }),
+        }
+        tokio::time::sleep(NOTE_WAIT / 500).await;
     }
 }
 
@@ -164,7 +183,39 @@ pub fn pool_file(above: &str, path: &str) -> Option<String> {
     let whole = Path::new(above).parent().filter(|_| !is_ordinary_file(Path::new(path)))?.join(path);
     // A symbolic link may lead to the directory of a pool.
     let whole = whole.canonicalize().ok().filter(|_| whole.is_absolute()).unwrap_or(whole);
-    Some(format!("{}/{}", whole.parent()?.file_name()?.to_str()?, whole.file_name()?.to_str()?))
+    last_two_names(&whole)
+}
+
+/// The path or export that QEMU opens for the name of a backing file, which may be JSON or an address of NBD.
+pub fn path_in(name: &str) -> String {
+    fn find(value: &serde_json::Value) -> Option<String> {
+        value.as_object()?.iter().find_map(|(key, value)| match (key.rsplit('.').next()?, value.as_str()) {
+            ("filename" | "export", Some(name)) => Some(path_in(name)),
+            _ => find(value),
+        })
+    }
+    let path = match name.split_once(':') {
+        Some(("json", text)) => serde_json::from_str(text).ok().as_ref().and_then(find),
+        Some(("nbd", rest)) if let Some((_, export)) = rest.split_once(":exportname=") => {
+            Some(export.to_owned())
+        }
+        Some((scheme, rest)) if scheme.starts_with("nbd") => {
+            let export = rest
+                .strip_prefix("//")
+                .unwrap_or(rest)
+                .split(['?', '~'])
+                .next()
+                .and_then(|rest| rest.split_once('/'));
+            export.map(|(_, export)| export.to_owned())
+        }
+        _ => None,
+    };
+    path.unwrap_or_else(|| name.to_owned())
+}
+
+/// The name that a path has in a pool, if it has no symbolic links.
+pub fn last_two_names(path: &Path) -> Option<String> {
+    Some(format!("{}/{}", path.parent()?.file_name()?.to_str()?, path.file_name()?.to_str()?))
 }
 
 /// Whether a file of this host lies outside of FUSE. Its directory may still have the name of a pool.
@@ -182,6 +233,20 @@ fn is_ordinary_file(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_and_nbd_name_their_backing_file() {
+        for name in [
+            "p/t",
+            r#"json:{"driver":"qcow2","file":{"driver":"file","filename":"p/t"}}"#,
+            r#"json:{"file.driver":"nbd","file.export":"p/t"}"#,
+            "nbd+unix:///p/t?socket=/run/nbd.sock",
+            "nbds://host:10809/p/t",
+            "nbd:host:10809:exportname=p/t",
+        ] {
+            assert_eq!(path_in(name), "p/t", "{name}");
+        }
+    }
 
     #[test]
     fn a_new_backing_file_must_fit_into_the_first_cluster() {

@@ -352,7 +352,6 @@ impl ControlNode {
             history: Default::default(),
             problems: Default::default(),
             smart: Default::default(),
-            headers: Default::default(),
             asked_peers: Default::default(),
             last_backup: LastBackup::load(&settings.control_dir()),
             page: Default::default(),

@@ -35,6 +35,15 @@ pub enum DiskAction {
 }
 
 impl DiskAction {
+    pub const fn id(&self) -> u64 {
+        match self {
+            Self::Read { id, .. }
+            | Self::Write { id, .. }
+            | Self::Flush { id, .. }
+            | Self::Discard { id, .. } => *id,
+        }
+    }
+
     pub const fn device(&self) -> DeviceRole {
         match self {
             Self::Read { device, .. }

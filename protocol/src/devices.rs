@@ -38,6 +38,9 @@ fn add(device: &mut StoreStatus, store: &StoreStatus) {
     device.failed |= store.failed;
     device.leaving |= store.leaving;
     device.encrypted |= store.encrypted;
+    if device.hanging_device.is_empty() {
+        device.hanging_device.clone_from(&store.hanging_device);
+    }
     if device.problem.is_empty() {
         device.problem.clone_from(&store.problem);
     }

@@ -36,7 +36,11 @@ impl ControlClient {
         Ok(self.ask_pool(proto::ListPoolRequest { pool, file, skips_space: true }).await?.files.pop())
     }
 
-    async fn ask_pool(&self, request: proto::ListPoolRequest) -> Result<proto::ListPoolReply, ClientError> {
+    /// Like `list_pool` and `find_file`, with the whole request and answer.
+    pub async fn ask_pool(
+        &self,
+        request: proto::ListPoolRequest,
+    ) -> Result<proto::ListPoolReply, ClientError> {
         self.call::<calls::ListPool>(request).await
     }
 }

@@ -170,7 +170,7 @@ pub async fn when_closed(client: &ControlClient, volume: &str) -> Result<VolumeS
         if status.attached.is_empty() || is_incomplete(&status) || begin.elapsed() > CLOSE_WAIT {
             return Ok(status);
         }
-        tokio::time::sleep(CLOSE_WAIT / 20).await;
+        tokio::time::sleep((begin.elapsed() / 2).clamp(CLOSE_WAIT / 1000, CLOSE_WAIT / 20)).await;
     }
 }
 

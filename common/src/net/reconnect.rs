@@ -43,6 +43,11 @@ impl<T: Clone> Reconnecting<T> {
         Ok((state.number, connection))
     }
 
+    /// Whether any open has succeeded.
+    pub async fn has_opened(&self) -> bool {
+        self.0.lock().await.number > 0
+    }
+
     /// Drops the connection with this number, unless it is gone already.
     pub async fn discard(&self, number: u64) {
         let mut state = self.0.lock().await;

@@ -1,6 +1,7 @@
-//! The default replica count, and the third replica of volumes that were made without room for it.
+//! The default replica count, and the moves that begin by themselves. The leader begins one only if its data fits.
 //!
-//! `xsan_control_core::state::copies` has the rules. The leader moves one volume at a time, and only if its data fits.
+//! Volumes that were made without room for a third replica get it one at a time (`xsan_control_core::state::copies`).
+//! Homes follow their writers (`xsan_control_core::leader::homes`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,16 @@ impl Context {
 
 /// Runs until the node stops.
 pub async fn run(context: Context) {
-    tokio::join!(publish_written_count(&context), grow(&context));
+    tokio::join!(publish_written_count(&context), grow(&context), move_homes(&context));
+}
+
+async fn move_homes(context: &Context) {
+    loop {
+        let due = context.leader.next_home_move().await;
+        if let Err(error) = begin(context, Command::MoveHome(due)).await {
+            tracing::warn!(code = error.code().number(), "a volume does not follow its writer yet: {error}");
+        }
+    }
 }
 
 async fn publish_written_count(context: &Context) {
@@ -83,7 +93,7 @@ async fn grow(context: &Context) {
             continue;
         };
         last = id;
-        match begin(context, &state, id).await {
+        match begin(context, Command::GrowVolume(GrowVolume { volume: id.0 })).await {
             Ok(true) => {}
             Ok(false) => sleep(INTERVAL).await,
             Err(error) => {
@@ -97,9 +107,8 @@ async fn grow(context: &Context) {
 }
 
 /// Returns `false` if the data cannot be counted now.
-async fn begin(context: &Context, state: &ClusterState, volume: VolumeId) -> Result<bool, ApiError> {
-    let command = Command::GrowVolume(GrowVolume { volume: volume.0 });
-    state.tried(&command).map_err(ApiError::Refused)?;
+async fn begin(context: &Context, command: Command) -> Result<bool, ApiError> {
+    context.handle.state().tried(&command).map_err(ApiError::Refused)?;
     let is_known = fits(context, &command).await?;
     if is_known {
         context.handle.propose_and_apply(command).await?;

@@ -70,7 +70,7 @@ use xsan_protocol::proto;
 use crate::observe::Context;
 use error::ApiError;
 
-/// How long to wait for a volume name that is unknown here: several heartbeats of Raft.
+/// How long to wait for the leader's state if a volume name is unknown here.
 const NAME_WAIT: Duration = Duration::from_millis(500);
 /// The time between two searches for a leader.
 const LEADER_PAUSE: Duration = Duration::from_millis(50);
@@ -153,10 +153,11 @@ impl Context {
     /// Like `named`, by this node's own state. One that was just created through another node may arrive here late.
     async fn known(&self, name: &str) -> Option<VolumeId> {
         let find = |state: &ClusterState| find_volume(state, name).ok().map(|volume| volume.id);
-        let mut state = self.handle.watch_state();
-        let known = state.wait_for(|state| find(state).is_some());
-        let known = tokio::time::timeout(NAME_WAIT, known).await;
-        known.ok()?.ok().and_then(|state| find(&state))
+        if find(&self.handle.state()).is_none() {
+            // Without a leader, this node's own state is the best answer.
+            let _ = tokio::time::timeout(NAME_WAIT, self.catch_up()).await;
+        }
+        find(&self.handle.state())
     }
 
     async fn propose(&self, command: Command) -> Result<Reply, ApiError> {

@@ -16,7 +16,7 @@ use xsan_protocol::map::Volume;
 
 use super::Context;
 use super::error::ApiError;
-pub(crate) use templates::{check_roll_back, note_backing_file};
+pub(crate) use templates::{check_roll_back, note_backing_file, with_record};
 
 const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";
 

@@ -83,6 +83,10 @@ pub async fn list(
         used_bytes: sizes.fold(0, u64::saturating_add),
         owners: parents.iter().chain(&files).filter_map(owner).collect(),
         allocated_bytes: files.iter().filter_map(|file| Some((file.id.0, usage.used_bytes(file)?))).collect(),
+        ahead: files
+            .iter()
+            .filter_map(|file| Some((file.id.0, state.properties().ahead(file.id)?)))
+            .collect(),
         overcommit_percent: parent.and_then(|parent| state.properties().overcommit_percent(parent.id)),
         parents: parents.into_iter().map(Into::into).collect(),
         files: files.into_iter().map(Into::into).collect(),

@@ -7,6 +7,7 @@ use xsan_control_core::state::command::{Command, LeaveNode, Reply};
 use xsan_control_core::state::uses::Intent;
 use xsan_control_core::timing::TASK_DOUBT_AFTER;
 use xsan_control_raft::clock::unix_ms;
+use xsan_protocol::backoff::Backoff;
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::change_in_task_request::Change;
@@ -22,8 +23,8 @@ use crate::observe::tasks;
 /// Characters of a task's description that are kept.
 const DETAIL_MAX: usize = 200;
 /// The end of a task waits for its snapshot, which takes a moment.
-const END_ATTEMPTS: u32 = 20;
-const END_AGAIN: Duration = Duration::from_millis(200);
+const END_WAIT: Duration = Duration::from_secs(4);
+const END_AGAIN: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 handlers! {
     ListTasks => |node, _| list(node).await;
@@ -147,13 +148,15 @@ async fn interrupt(context: &Context, number: u64) -> Result<proto::EndTaskReply
 
 async fn end_as(context: &Context, task: u64, ending: TaskEnding) -> Result<proto::EndTaskReply, ApiError> {
     let command = Command::EndTask(EndTask { task, ending: ending.into(), reports: 0 });
-    for _ in 1..END_ATTEMPTS {
+    let (started, mut backoff) = (std::time::Instant::now(), END_AGAIN);
+    loop {
         match outcome_of(context, command.clone()).await {
-            Err(error) if error.code() == Code::Busy => tokio::time::sleep(END_AGAIN).await,
+            Err(error) if error.code() == Code::Busy && started.elapsed() < END_WAIT => {
+                tokio::time::sleep(backoff.next_delay()).await;
+            }
             result => return result,
         }
     }
-    outcome_of(context, command).await
 }
 
 async fn outcome_of(context: &Context, command: Command) -> Result<proto::EndTaskReply, ApiError> {

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use xsan_control_core::leader::Term;
 use xsan_control_core::lease::{Beat, Grant, Health};
@@ -20,7 +20,7 @@ use xsan_control_core::links::contacts::{Contacts, Role, Standing};
 use xsan_control_core::placement::Proposal;
 use xsan_control_core::placement::slow::SlowNodes;
 use xsan_control_core::placement::space::Shortage;
-use xsan_control_core::state::command::{Command, Reply};
+use xsan_control_core::state::command::{Command, MoveHome, Reply};
 use xsan_control_core::time::BootTime;
 use xsan_control_core::timing::{BEAT_AGE_MAX, CONTROLLER_TICK, LEASE};
 use xsan_control_raft::blocking;
@@ -38,6 +38,8 @@ const VOTERS_INTERVAL: Duration = Duration::from_millis(250);
 const STANDING_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a new leader checks whether a quorum has acknowledged it and its state is applied.
 const ELECTED_POLL: Duration = Duration::from_millis(5);
+/// Moves of homes that may wait for the count of their data. A further one is due again after `home-delay`.
+const HOME_MOVES_MAX: usize = 4;
 
 /// The leader's view of the nodes. On other nodes it has only the latest beats.
 pub struct Leader {
@@ -45,6 +47,8 @@ pub struct Leader {
     inner: Mutex<Inner>,
     wake: Notify,
     elected: watch::Sender<u64>,
+    /// The moves of homes that are due. The API counts their data first.
+    home_moves: (mpsc::Sender<MoveHome>, tokio::sync::Mutex<mpsc::Receiver<MoveHome>>),
 }
 
 struct Inner {
@@ -75,7 +79,13 @@ impl Leader {
         let ((term, latest_beats, slow), contacts) =
             (Default::default(), Contacts::new(handle.node(), handle.timing()));
         let inner = Mutex::new(Inner { term, latest_beats, contacts, slow, events });
-        Self { handle, inner, wake: Notify::new(), elected }
+        let (sender, receiver) = mpsc::channel(HOME_MOVES_MAX);
+        Self { handle, inner, wake: Notify::new(), elected, home_moves: (sender, receiver.into()) }
+    }
+
+    /// Waits for the next move of a home. The caller proposes it if its data fits.
+    pub async fn next_home_move(&self) -> MoveHome {
+        self.home_moves.1.lock().await.recv().await.expect("the sender lives as long as the receiver")
     }
 
     /// Locks the state. The holder may have lost its core, and Raft's tasks must not wait for it.
@@ -347,7 +357,9 @@ impl Controller {
             }
             // A commit changes the state, which runs the loop again for the next step.
             for command in self.decide().await {
-                if !self.commit(command).await {
+                if let Command::MoveHome(due) = command {
+                    let _ = self.leader.home_moves.0.try_send(due);
+                } else if !self.commit(command).await {
                     break;
                 }
             }

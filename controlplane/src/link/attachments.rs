@@ -295,7 +295,10 @@ mod tests {
         let mut state = cluster(false);
         for index in 0..=DETACHES_MAX {
             let volume = format!("disk-{index}");
-            let new = NewVolume { request: 100 + index as u64, ..xsan_control_core::sample::new_volume(&volume, 3) };
+            let new = NewVolume {
+                request: 100 + index as u64,
+                ..xsan_control_core::sample::new_volume(&volume, 3)
+            };
             state.apply(&Command::CreateVolume(new.into()));
             state.apply(&Command::Attach(Attach { volume, node: NODE.0, incarnation: 2 }));
         }

@@ -10,7 +10,9 @@ use xsan_formats::units::PAGE_SIZE;
 use xsan_formats::wire::demand::Demand;
 use xsan_formats::wire::fragments::FragmentPart;
 use xsan_formats::wire::header::{HEADER_SIZE, Header, Opcode, flags};
-use xsan_formats::wire::replication::{AppendMeta, FetchMeta, MetaError, PeerInfo, PlaceMeta, PushMeta};
+use xsan_formats::wire::replication::{
+    AppendMeta, FetchMeta, MetaError, PartialMeta, PeerInfo, PlaceMeta, PushMeta,
+};
 
 use crate::disk::buffers::Buffer;
 use crate::disk::crc;
@@ -41,6 +43,7 @@ pub enum Meta {
     Fetch(FetchMeta),
     Push(PushMeta),
     Place(PlaceMeta),
+    Partial(PartialMeta),
     Demand(Demand),
     Fragment(FragmentPart),
 }
@@ -56,6 +59,7 @@ impl Meta {
             Self::Demand(_) => Demand::SIZE,
             Self::Fragment(_) => FragmentPart::SIZE,
             Self::Place(_) => PlaceMeta::SIZE,
+            Self::Partial(_) => PartialMeta::SIZE,
         }
     }
 
@@ -67,6 +71,7 @@ impl Meta {
             Opcode::Fetch => FetchMeta::SIZE,
             Opcode::Push => PushMeta::SIZE,
             Opcode::Place => PlaceMeta::SIZE,
+            Opcode::PlacePartial => PartialMeta::SIZE,
             Opcode::Demand => Demand::SIZE,
             Opcode::PutFragment => FragmentPart::SIZE,
             _ => 0,
@@ -83,6 +88,7 @@ pub const fn carries_pages(opcode: Opcode, flag_bits: u16) -> bool {
         | Opcode::FetchReply
         | Opcode::Push
         | Opcode::Place
+        | Opcode::PlacePartial
         | Opcode::FetchPagesReply
         | Opcode::PutFragment
         | Opcode::FragmentsReply
@@ -131,6 +137,7 @@ impl Frame {
             Meta::Demand(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Fragment(meta) => out.extend_from_slice(&meta.encode()),
             Meta::Place(meta) => out.extend_from_slice(&meta.encode()),
+            Meta::Partial(meta) => out.extend_from_slice(&meta.encode()),
         }
         if let Some(checksums) = &self.checksums {
             for checksum in checksums.iter() {
@@ -237,6 +244,7 @@ impl Frame {
             Opcode::Demand => Meta::Demand(Demand::decode(meta)?),
             Opcode::PutFragment => Meta::Fragment(FragmentPart::decode(meta)?),
             Opcode::Place => Meta::Place(PlaceMeta::decode(meta)?),
+            Opcode::PlacePartial => Meta::Partial(PartialMeta::decode(meta)?),
             _ => unreachable!("no other opcode has meta"),
         };
         let mut checksums = None;

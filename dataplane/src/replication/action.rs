@@ -174,6 +174,8 @@ pub enum GroupOperation {
         data: Option<PageData>,
         /// The epoch of the block's old group.
         source_epoch: Epoch,
+        /// Of a single unit: the pages of `data` that the layers below have, too. The unit may stay without them.
+        absent: u16,
     },
     /// Puts all acknowledged writes of the group on stable media of every acting member.
     Flush,

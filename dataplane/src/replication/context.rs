@@ -217,6 +217,8 @@ pub(super) struct Shared {
     pub flushes: Flushes,
     /// All stores of the shard, and whether each has failed.
     pub stores: BTreeMap<StoreId, bool>,
+    /// The stores of the shard whose devices answer nothing. See `hanging`.
+    pub hanging: BTreeSet<StoreId>,
     /// Stores of other members that were full at their last answer, with its time and the error for writes.
     /// All groups share this, because one more write of each would exceed the reserve of a store.
     pub full_stores: BTreeMap<(NodeId, StoreId), (u64, Code)>,
@@ -273,6 +275,7 @@ impl Shared {
             tokens: DeterministicMap::default(),
             flushes: Flushes::default(),
             stores: BTreeMap::new(),
+            hanging: BTreeSet::new(),
             full_stores: BTreeMap::new(),
             ticking: GroupSet::default(),
             deferred: BTreeSet::new(),

@@ -335,6 +335,13 @@ impl Driver {
             store.end_turn(&mut self.operations);
             operations.extend(self.operations.drain(..).map(|operation| (*id, operation)));
         }
+        let has_changed =
+            |store: &&Store| store.hanging_device().is_some() != self.replication.hangs(store.id());
+        if let Some(store) = self.stores.0.values().find(has_changed).map(Store::id) {
+            self.call(now_ns, out, |replication, stores, now, out| {
+                replication.on_hanging_changed(store, stores, now, out);
+            });
+        }
         // `Store::end_turn` completes reads of pages that are in memory.
         self.take_events(now_ns, out);
         self.take_growth();

@@ -58,6 +58,10 @@ pub(super) struct Follower {
     is_awaited: bool,
     /// The group has fewer acting members than its pool asks for.
     is_degraded: bool,
+    /// The group has enough acting members for I/O without this one.
+    pub is_spare: bool,
+    /// The time of the first refusal in this epoch because the store hangs.
+    pub refusing_since_ns: Option<u64>,
     /// The map marks this replica as one that may lack data.
     pub is_damaged: bool,
     /// The map under which the primary allows local reads. This replica has all entries that were sent before.
@@ -78,6 +82,8 @@ impl Follower {
             broken: false,
             is_awaited: false,
             is_degraded: false,
+            is_spare: false,
+            refusing_since_ns: None,
             is_damaged: false,
             read_grant: None,
             replica,
@@ -103,6 +109,8 @@ impl Follower {
     ) {
         self.epoch = group.epoch;
         self.is_awaited = group.acting().count() < usize::from(min_replicas);
+        let others = group.acting().filter(|other| other.node != context.node()).count();
+        (self.is_spare, self.refusing_since_ns) = (others >= usize::from(min_replicas), None);
         let pool = context.shared.lineages.map().pools.get(&group.id.pool());
         self.is_degraded = pool.is_some_and(|pool| group.acting().count() < usize::from(pool.replica_count));
         context.forget_waiting_copy(self.replica.store, self.id);
@@ -181,6 +189,8 @@ impl Follower {
         }
         if context.shared.has_failed(self.replica.store) {
             return refuse(context, from, &header, Code::StoreFailed);
+        } else if self.stays_out(context, header.opcode) {
+            return refuse(context, from, &header, Code::Busy);
         }
         match header.opcode {
             Opcode::Append => self.on_append(context, from, frame),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use xsan_formats::error::Code;
-use xsan_formats::ids::{BlockKey, Epoch, FencingToken, GroupId, Layer, Lineage, MapVersion, VolumeHandle};
+use xsan_formats::ids::{BlockKey, Epoch, FencingToken, Layer, Lineage, MapVersion, VolumeHandle};
 use xsan_formats::map::{ClusterMap, Frozen, LayerChange, Merges, MoveStage, Room, Volume};
 use xsan_formats::mutation::Mutation;
 
@@ -129,10 +129,6 @@ impl Lineages {
             None if token < FencingToken::from_counter(self.map.layer_end.max(Layer(1))) => Err(Code::Fenced),
             None => Err(Code::StaleEpoch),
         }
-    }
-
-    pub fn has_rooms(&self, group: GroupId) -> bool {
-        self.map.pools.get(&group.pool()).is_some_and(|pool| !pool.rooms.is_empty())
     }
 
     /// The layer tree of a lineage that had snapshots.

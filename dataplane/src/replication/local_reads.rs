@@ -1,5 +1,5 @@
 //! Local reads: an acting member serves the reads of its own node, which then need no network.
-//! In a pool with rooms it also serves the other nodes of its room.
+//! It also serves the other nodes of its room, and any gateway whose read is late at the primary.
 //!
 //! Every acknowledged write is in the journal of every acting member. So a member has the newest content of a page,
 //! unless it has an entry for the page that it has not applied. It refuses every read that it is not sure of,
@@ -20,7 +20,7 @@ use xsan_formats::ids::{BlockKey, NodeId, VolumeHandle};
 use xsan_formats::mutation::Mutation;
 use xsan_formats::units::PageRange;
 
-use super::action::{GroupOperation, Origin, Reply, Request, Urgency};
+use super::action::{GroupOperation, Reply, Request, Urgency};
 use super::context::{Context, ReadJob, ReadPurpose};
 use super::follower::{Follower, Role};
 use super::pace::ClientOperation;
@@ -31,8 +31,7 @@ impl Follower {
     /// Serves a local read, and refuses all other requests.
     pub fn on_request(&mut self, context: &mut Context<'_>, request: Request) {
         let (id, refusal) = (request.id, Err(Code::NotPrimary));
-        let is_near = matches!(id.origin, Origin::Shard(_)) || context.shared.lineages.has_rooms(self.id);
-        let (true, GroupOperation::Read { key, pages }) = (is_near, request.operation) else {
+        let GroupOperation::Read { key, pages } = request.operation else {
             return context.complete(id, refusal);
         };
         let Some((handle, found)) = self.locate(context, key, pages) else {

@@ -33,6 +33,7 @@ mod flush;
 mod follower;
 mod frames;
 mod group;
+mod hanging;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod keeper;
@@ -271,6 +272,7 @@ impl Replication {
         self.shared.latencies.on_tick(now_ns);
         self.bound_all_retained(stores, now_ns, out);
         self.scrub(stores, now_ns, out);
+        self.grant_late_reads(stores, now_ns, out);
         let context = &mut Context { shared: &mut self.shared, stores, now_ns, out };
         self.cold.on_tick(&mut self.groups, context);
         self.keepers.on_tick(context);

@@ -373,7 +373,6 @@ fn assemble(mut plan: ShardPlan, pool: &'static BufferPool, client_sockets: Opti
         let options = vhost::Options {
             directory: config.cluster.vhost_directory(),
             cluster: xsan_formats::guests::ClusterTag::of(&config.cluster_id_of_stores()),
-            connections_max: options.connections_max,
             bytes_in_flight_max: options.bytes_in_flight_max,
             operations_in_flight_max: options.operations_in_flight_max,
         };

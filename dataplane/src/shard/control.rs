@@ -580,7 +580,7 @@ fn add_status(all: &mut proto::DataStatus, one: proto::DataStatus) {
     (all.directory_problem, all.erasures) = (one.directory_problem, one.erasures);
     all.vhost_volumes.extend(one.vhost_volumes);
     all.plain_clients.extend(one.plain_clients);
-    all.no_io_uring = one.no_io_uring;
+    (all.no_io_uring, all.client_refusal) = (one.no_io_uring, one.client_refusal);
     all.unlocked_buffers = all.unlocked_buffers.take().or(one.unlocked_buffers);
     // Only shard 0 reports these.
     all.nvme = all.nvme.take().or(one.nvme);

@@ -180,6 +180,7 @@ impl Shard {
             erasures: self.failures.erasure_reports(),
             merge_backlog: self.driver.replication.merge_backlog() as u64,
             vhost_volumes: self.vhost.connected().into_iter().map(|volume| volume.0).collect(),
+            client_refusal: self.gateway.recent_refusal().map(Into::into),
             unlocked_buffers: self.ring.as_ref().and_then(|ring| ring.unlocked()).map(str::to_owned),
             no_io_uring: self.no_io_uring.as_ref().map(|no| format!("{}; {}", no.cause, no.remedy)),
             // Shard 0 adds the open volumes of all shards.
@@ -354,6 +355,11 @@ impl Devices {
             read_cache_device: self.read_cache.as_ref().map(|(path, _)| path.clone()).unwrap_or_default(),
             read_cache_bytes: status.read_cache_bytes,
             read_cache_used_bytes: status.read_cache_used_bytes,
+            hanging_device: store
+                .hanging_device()
+                .and_then(|role| self.path_of(role))
+                .cloned()
+                .unwrap_or_default(),
             further_ids: Vec::new(),
             fullest_percent: None,
         }

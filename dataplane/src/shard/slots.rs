@@ -72,6 +72,14 @@ impl Devices {
         }
     }
 
+    pub fn path_of(&self, role: DeviceRole) -> Option<&String> {
+        match role {
+            DeviceRole::Capacity => Some(&self.path),
+            DeviceRole::Cache => self.cache_path.as_ref(),
+            DeviceRole::ReadCache => self.read_cache.as_ref().map(|(path, _)| path),
+        }
+    }
+
     /// Whether the slot has the data or the journal, and not only copies.
     pub fn needs(&self, slot: usize) -> bool {
         slot == self.capacity_slot || Some(slot) == self.cache_slot

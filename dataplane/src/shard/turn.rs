@@ -313,7 +313,7 @@ impl Shard {
                 frame.header.request_id,
                 frame.header.group.pool(),
             ),
-            Opcode::Place if peer.0 == NodeId(0) => {
+            Opcode::Place | Opcode::PlacePartial if peer.0 == NodeId(0) => {
                 tracing::warn!(connection, "a client sent a part of a move; it is ignored");
             }
             Opcode::Read
@@ -321,7 +321,8 @@ impl Shard {
             | Opcode::WriteZeroes
             | Opcode::Trim
             | Opcode::BlockStatus
-            | Opcode::Place => {
+            | Opcode::Place
+            | Opcode::PlacePartial => {
                 let number = frame.header.request_id;
                 if let Some(code) = frame.header.status {
                     // The receiver found no buffer for the data.
@@ -527,7 +528,7 @@ impl Shard {
                     self.check_write_caches();
                     self.follow_failed_siblings();
                     self.ask_for_device_changes();
-                    self.client.end_slow_local_reads();
+                    self.client.redirect_late_reads();
                     self.client.flush_idle();
                     self.nvme.review();
                 }

@@ -293,7 +293,12 @@ impl Store {
             self.operations.all_unflushed().into_iter().for_each(|device| device.note_starts(self.now_ns));
         }
         assert!(!self.failed || !self.operations.has_actions(), "a failed store starts no operation");
-        self.operations.take_actions(out);
+        self.operations.take_actions(self.now_ns, out);
+    }
+
+    /// The device that has completed nothing for a while. Valid after `end_turn`.
+    pub const fn hanging_device(&self) -> Option<DeviceRole> {
+        self.operations.hanging_device()
     }
 
     /// Sets the current time, for idle detection and timestamps.

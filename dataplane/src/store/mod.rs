@@ -20,6 +20,7 @@ mod flushes;
 mod format;
 mod group;
 mod grow;
+mod hangs;
 mod index;
 mod interleave;
 #[cfg(any(test, feature = "testing"))]

@@ -7,6 +7,7 @@
 use xsan_formats::ids::{BlockKey, GroupId};
 
 use super::destage::Unpack;
+use super::hangs::{Hangs, Lane};
 use super::joined::Part;
 use super::unflushed::Unflushed;
 use crate::disk::buffers::BufferMut;
@@ -75,7 +76,9 @@ pub(super) enum DeviceOperation {
 
 #[derive(Debug, Default)]
 pub(super) struct Operations {
-    in_flight: DeterministicMap<u64, DeviceOperation>,
+    /// Each has its lane once the device has got it.
+    in_flight: DeterministicMap<u64, (DeviceOperation, Option<Lane>)>,
+    hangs: Hangs,
     next_id: u64,
     /// The operations of this turn, in order.
     actions: Vec<DiskAction>,
@@ -124,7 +127,7 @@ impl Operations {
     pub fn register(&mut self, purpose: DeviceOperation) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        self.in_flight.insert(id, purpose);
+        self.in_flight.insert(id, (purpose, None));
         id
     }
 
@@ -139,14 +142,27 @@ impl Operations {
             let (_, device) = self.flushes.swap_remove(at);
             self.unflushed(device).on_flushed();
         }
-        self.in_flight.remove(&id).expect("each operation completes once")
+        let (purpose, lane) = self.in_flight.remove(&id).expect("each operation completes once");
+        lane.into_iter().for_each(|lane| self.hangs.on_completed(lane));
+        purpose
+    }
+
+    pub const fn hanging_device(&self) -> Option<DeviceRole> {
+        self.hangs.hanging()
     }
 
     pub const fn has_actions(&self) -> bool {
         !self.actions.is_empty()
     }
 
-    pub fn take_actions(&mut self, out: &mut Vec<DiskAction>) {
+    /// Ends a turn.
+    pub fn take_actions(&mut self, now_ns: u64, out: &mut Vec<DiskAction>) {
+        self.hangs.on_turn(now_ns);
+        for action in &self.actions {
+            let Some(lane) = Lane::of(action) else { continue };
+            self.in_flight.get_mut(&action.id()).expect("it was registered").1 = Some(lane);
+            self.hangs.on_submitted(lane);
+        }
         out.append(&mut self.actions);
     }
 
@@ -164,6 +180,6 @@ impl Operations {
 #[cfg(any(test, feature = "testing"))]
 impl Operations {
     pub fn in_flight(&self) -> impl Iterator<Item = &DeviceOperation> {
-        self.in_flight.values()
+        self.in_flight.values().map(|(purpose, _)| purpose)
     }
 }

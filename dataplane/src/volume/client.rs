@@ -16,6 +16,7 @@
 mod extents;
 mod flush;
 mod listing;
+mod members;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -62,10 +63,6 @@ use crate::store::PageData;
 const BACKOFF_FIRST: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 pub(super) const BACKOFF: Backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-
-/// A local read that takes this long goes to the primary. All reads then do so for `LOCAL_PAUSE_NS`.
-const LOCAL_WAIT_MAX_NS: u64 = 1_000_000_000;
-const LOCAL_PAUSE_NS: u64 = 30_000_000_000;
 
 /// Most parts of one request in flight at once. A write-zeroes of a whole volume has thousands of parts.
 const PARTS_MAX: usize = 32;
@@ -136,6 +133,7 @@ pub struct VolumeClient {
     /// No read is tried on a replica of this node before the first time, or elsewhere in its room before the second.
     local_from_ns: Rc<[Cell<u64>; 2]>,
     waits: Waits,
+    outlines: Rc<RefCell<extents::Outlines>>,
 }
 
 /// Kinds of zeroing a range.
@@ -190,6 +188,7 @@ impl VolumeClient {
             routes: Rc::default(),
             local_from_ns: Rc::default(),
             waits: Waits::default(),
+            outlines: Rc::default(),
         }
     }
 
@@ -209,25 +208,6 @@ impl VolumeClient {
         self.moved.on_map(map);
         self.crowding.on_map(map, self.transport.now_ns());
         self.dirty.on_map(map, self.transport.node());
-    }
-
-    /// Sends reads that wait too long for this node's replica to their primaries. The shard calls this regularly.
-    ///
-    /// Only writes reveal a member whose device hangs, so no new map would end these reads.
-    pub fn end_slow_local_reads(&self) {
-        let now_ns = self.transport.now_ns();
-        self.pending.fail_where(Code::Timeout, |destination| {
-            let Destination::Local { node, since_ns } = *destination else { return false };
-            let is_slow = now_ns >= since_ns + LOCAL_WAIT_MAX_NS;
-            if is_slow && self.local_from_ns(node).replace(now_ns + LOCAL_PAUSE_NS) <= now_ns {
-                tracing::warn!(%node, "a replica answers reads slowly; they go to the primaries for a while");
-            }
-            is_slow
-        });
-    }
-
-    fn local_from_ns(&self, node: NodeId) -> &Cell<u64> {
-        &self.local_from_ns[usize::from(node != self.transport.node())]
     }
 
     /// The requests of clients that have waited for a while.
@@ -323,37 +303,19 @@ impl VolumeClient {
     }
 
     /// Sends `operation` to the group's present primary, and returns its node.
-    /// Returns `None` if the group has no primary.
+    /// Returns `None` if the group has no primary. For `read_ns`, see [`Destination::Primary`].
     pub(super) fn start(
         &self,
         group: GroupId,
         (durability, urgency): (Durability, Urgency),
         operation: GroupOperation,
+        read_ns: Option<u64>,
     ) -> Option<(NodeId, PendingRequest)> {
         let (map, own) = (self.transport.map(), self.transport.node());
         let (node, shard, epoch, incarnation) = self.routes.borrow_mut().of(&map, own, group)?.primary?;
-        let (number, call) = self.pending.start(Destination::Primary { node, incarnation, group });
+        let (number, call) = self.pending.start(Destination::Primary { node, incarnation, group, read_ns });
         self.transport.send(number, Target { group, epoch, node, shard, urgency }, durability, operation);
         Some((node, call))
-    }
-
-    /// Tries a read on this node's own replica, or on one in its room. `None`: the primary has to serve it.
-    async fn read_locally(
-        &self,
-        context: &Context,
-        group: GroupId,
-        read: &GroupOperation,
-        since_ns: u64,
-    ) -> Option<(NodeId, Answer)> {
-        let own = self.transport.node();
-        let (node, shard, epoch) = self.routes.borrow_mut().of(&self.transport.map(), own, group)?.local?;
-        if since_ns < self.local_from_ns(node).get() {
-            return None;
-        }
-        let (number, call) = self.pending.start(Destination::Local { node, since_ns });
-        let target = Target { group, epoch, node, shard, urgency: context.urgency };
-        self.transport.send(number, target, context.durability, read.clone());
-        Some((node, call.await.ok()?))
     }
 
     /// Carries out one operation of one group, with retries.
@@ -371,9 +333,10 @@ impl VolumeClient {
         let (mut backoff, wait) = (BACKOFF, self.begin_wait(context));
         // The start of the first attempt that failed, and the error of the last one.
         let mut retried: Option<(u64, Code)> = None;
-        // A wait for the pace would look like a local device that hangs.
-        let mut is_local =
+        // A wait for the pace would look like a device that hangs.
+        let suits_members =
             matches!(operation, GroupOperation::Read { .. }) && context.urgency != Urgency::Background;
+        let mut is_local = suits_members;
         loop {
             if let Some(code) = failed.and_then(Cell::get) {
                 return Err(code);
@@ -387,12 +350,18 @@ impl VolumeClient {
                 };
                 (node, Ok(answer))
             } else {
-                let started =
-                    self.start(route.group, (context.durability, context.urgency), operation.clone());
+                let (manner, read_ns) =
+                    ((context.durability, context.urgency), suits_members.then_some(sent_ns));
+                let started = self.start(route.group, manner, operation.clone(), read_ns);
                 let node = started.as_ref().map_or(NodeId(0), |(node, _)| *node);
                 wait.iter().for_each(|wait| wait.on_sent(node, route.group));
                 match started {
-                    Some((node, call)) => (node, call.await),
+                    Some((node, mut call)) => match call.unless_late().await {
+                        Some(outcome) => (node, outcome),
+                        None => {
+                            Box::pin(self.read_late(context, route.group, &operation, (node, call))).await
+                        }
+                    },
                     None => (NodeId(0), Err(Code::GroupInactive)),
                 }
             };
@@ -615,8 +584,19 @@ impl VolumeClient {
             Zeroing::Provisioned => (ZEROES_BYTES, ZEROES_PARTS_MAX),
             Zeroing::Hole | Zeroing::Trim => (BLOCK_SIZE, PARTS_MAX),
         };
+        let listed_in = self.dirty.version();
+        let block_of = |at: u64| (at / BLOCK_SIZE as u64) as u32;
+        let listed = match zeroing {
+            Zeroing::Provisioned => None,
+            _ => self.list(context, block_of(offset)..block_of(offset + length), None).await?,
+        };
         let parts = split::zero(context.address, offset, length, span_max as u64);
         let operations = parts.filter_map(|part| match part {
+            ZeroPart::Pages { key, .. }
+                if listed.as_ref().is_some_and(|listed| listed.is_hole(key.index)) =>
+            {
+                None
+            }
             ZeroPart::Pages { key, pages } if zeroing == Zeroing::Provisioned => {
                 let checksums = self.zeroes.checksums[..usize::from(pages.count)].into();
                 let data = PageData { bytes: self.zeroes.bytes.slice(0..pages.bytes()), checksums };
@@ -630,6 +610,9 @@ impl VolumeClient {
             }
         });
         self.carry_out_all(context, operations, parts_max).await?;
+        if listed.is_some() && context.durability != Durability::EveryWrite {
+            self.on_holes_skipped(context, listed_in, fua).await?;
+        }
         Ok(BlockReply::Done)
     }
 }

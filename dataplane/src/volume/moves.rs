@@ -126,7 +126,7 @@ impl VolumeClient {
             let pool = one.and_then(|one| map.pools.get(&one.pool)).ok_or(Code::Fenced)?;
             let group = pool.group_of(key.lineage, key.index);
             let outcome =
-                match self.start(group, (Durability::EveryWrite, Urgency::Normal), operation.clone()) {
+                match self.start(group, (Durability::EveryWrite, Urgency::Normal), operation.clone(), None) {
                     Some((_, call)) => call.await,
                     None => Err(Code::GroupInactive),
                 };

@@ -27,16 +27,17 @@ pub enum Answer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Destination {
     /// The primary of a group, in one incarnation of its node's data process.
-    Primary { node: NodeId, incarnation: Incarnation, group: GroupId },
+    /// `read_ns`: the start of a read that another member may serve if it is late.
+    Primary { node: NodeId, incarnation: Incarnation, group: GroupId, read_ns: Option<u64> },
     /// All groups of a pool that a shard of this node leads, for a flush. `group` is one of those that it needs.
     Pool { node: NodeId, incarnation: Incarnation, group: GroupId },
-    /// The replica of this node, or of another one in its room, for a read that began at this time.
+    /// A member that is not the primary, for a read that began at this time.
     Local { node: NodeId, since_ns: u64 },
 }
 
 enum Slot<D, A> {
     Free,
-    Waiting { destination: D, waker: Option<Waker> },
+    Waiting { destination: D, waker: Option<Waker>, is_late: bool },
     Done(Result<A, Code>),
 }
 
@@ -70,7 +71,7 @@ impl<D, A> PendingRequests<D, A> {
         });
         let (generation, slot) = &mut table.slots[index as usize];
         assert!(matches!(slot, Slot::Free));
-        *slot = Slot::Waiting { destination, waker: None };
+        *slot = Slot::Waiting { destination, waker: None, is_late: false };
         let number = u64::from(*generation) << 32 | u64::from(index);
         (number, PendingRequest { pending: self.clone(), number })
     }
@@ -100,11 +101,25 @@ impl<D, A> PendingRequests<D, A> {
     pub fn fail_where(&self, code: Code, mut lost: impl FnMut(&D) -> bool) {
         let mut wakers = Vec::new();
         for (_, slot) in &mut self.0.borrow_mut().slots {
-            if let Slot::Waiting { destination, waker } = slot
+            if let Slot::Waiting { destination, waker, .. } = slot
                 && lost(destination)
             {
                 wakers.extend(waker.take());
                 *slot = Slot::Done(Err(code));
+            }
+        }
+        wakers.into_iter().for_each(Waker::wake);
+    }
+
+    /// Ends [`PendingRequest::unless_late`] for the selected requests. They still wait for their answers.
+    pub fn mark_late(&self, is_selected: impl Fn(&D) -> bool) {
+        let mut wakers = Vec::new();
+        for (_, slot) in &mut self.0.borrow_mut().slots {
+            if let Slot::Waiting { destination, waker, is_late: is_late @ false } = slot
+                && is_selected(destination)
+            {
+                *is_late = true;
+                wakers.extend(waker.take());
             }
         }
         wakers.into_iter().for_each(Waker::wake);
@@ -139,7 +154,7 @@ impl PendingRequests {
             data.is_some_and(|data| data.incarnation == incarnation)
         };
         self.fail_where(Code::StaleEpoch, |destination| match *destination {
-            Destination::Primary { node, incarnation, group }
+            Destination::Primary { node, incarnation, group, .. }
             | Destination::Pool { node, incarnation, group } => {
                 !runs(node, incarnation) || map.route(group).is_none_or(|(primary, ..)| primary != node)
             }
@@ -162,6 +177,17 @@ impl<D, A> PendingRequest<D, A> {
             Slot::Done(result) => Some(std::mem::replace(result, Err(Code::Internal))),
             _ => None,
         }
+    }
+
+    /// Waits for the answer. `None`: the request was marked as late before.
+    pub fn unless_late(&mut self) -> impl Future<Output = Option<Result<A, Code>>> {
+        std::future::poll_fn(|context| match Pin::new(&mut *self).poll(context) {
+            Poll::Pending => match self.pending.0.borrow().slots[self.number as u32 as usize].1 {
+                Slot::Waiting { is_late: true, .. } => Poll::Ready(None),
+                _ => Poll::Pending,
+            },
+            answer => answer.map(Some),
+        })
     }
 }
 
@@ -202,8 +228,12 @@ mod tests {
     use super::*;
     use crate::testing::node_of_map;
 
-    const DESTINATION: Destination =
-        Destination::Primary { node: NodeId(1), incarnation: Incarnation(7), group: GroupId(3) };
+    const DESTINATION: Destination = Destination::Primary {
+        node: NodeId(1),
+        incarnation: Incarnation(7),
+        group: GroupId(3),
+        read_ns: None,
+    };
 
     fn poll(request: &mut PendingRequest) -> Poll<Result<Answer, Code>> {
         Pin::new(request).poll(&mut Context::from_waker(Waker::noop()))

@@ -131,6 +131,10 @@ impl CoverPart {
         GroupOperation::Holders { key, pages: self.pages }
     }
 
+    pub const fn bytes(&self) -> u64 {
+        self.length as u64
+    }
+
     /// Number of requested bytes in page `index` of the part.
     pub fn bytes_of_page(&self, index: usize) -> u64 {
         let start = (index as u64 * PAGE).max(u64::from(self.skip));

@@ -8,7 +8,7 @@ use xsan_formats::limits::{FRAME_DATA_MAX, PAGES_PER_WRITE_MAX};
 use xsan_formats::map::{Durability, Room};
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PageRange, SECTOR_SIZE};
 use xsan_formats::wire::header::{Header, Opcode, flags};
-use xsan_formats::wire::replication::PlaceMeta;
+use xsan_formats::wire::replication::{PartialMeta, PlaceMeta};
 
 use super::pending::Answer;
 use crate::disk::buffers::{Buffer, BufferPool};
@@ -69,11 +69,16 @@ pub fn request_frame(request: &Request) -> Frame {
             header.flags |= flags::SUB_PAGE;
             data = Some(bytes.clone());
         }
-        GroupOperation::Place { key, pages, data: content, source_epoch } => {
-            pages_of(Opcode::Place, *key, *pages, false);
+        GroupOperation::Place { key, pages, data: content, source_epoch, absent } => {
+            pages_of(if *absent == 0 { Opcode::Place } else { Opcode::PlacePartial }, *key, *pages, false);
             checksums = content.as_ref().map(|content| content.checksums.clone());
             data = content.as_ref().map(|content| content.bytes.clone());
-            meta = Meta::Place(PlaceMeta { source_epoch: *source_epoch });
+            meta = match u32::from(*absent) {
+                0 => Meta::Place(PlaceMeta { source_epoch: *source_epoch }),
+                absent => {
+                    Meta::Partial(PartialMeta { source_epoch: source_epoch.0.into(), absent: absent.into() })
+                }
+            };
         }
         GroupOperation::Flush => unreachable!("a flush goes to a shard, not to one group: flush_frame"),
     }
@@ -113,6 +118,9 @@ pub fn frame_request(id: RequestId, mut frame: Frame) -> Result<Request, Code> {
     let carries = frame.data.as_ref().map_or(0, |data| data.len());
     let operation = match header.opcode {
         Opcode::Read => GroupOperation::Read { key, pages: pages(&header, PAGES_PER_WRITE_MAX)? },
+        Opcode::BlockStatus if header.flags & flags::BLOCKS != 0 && length != 0 => {
+            return Err(Code::InvalidArgument);
+        }
         Opcode::BlockStatus if header.flags & flags::BLOCKS != 0 => GroupOperation::Blocks {
             key,
             since: (header.offset != NO_LAYER).then_some(VolumeHandle(header.offset)),
@@ -147,10 +155,13 @@ pub fn frame_request(id: RequestId, mut frame: Frame) -> Result<Request, Code> {
             }
             GroupOperation::Write { key, pages, data: PageData { bytes, checksums }, fua }
         }
-        Opcode::Place => {
-            let Meta::Place(PlaceMeta { source_epoch }) = frame.meta else {
-                return Err(Code::InvalidArgument);
+        Opcode::Place | Opcode::PlacePartial => {
+            let (source_epoch, absent) = match frame.meta {
+                Meta::Place(meta) => (meta.source_epoch, 0),
+                Meta::Partial(meta) => (Epoch(meta.source_epoch.get()), meta.absent.get()),
+                _ => return Err(Code::InvalidArgument),
             };
+            let absent = u16::try_from(absent).map_err(|_| Code::InvalidArgument)?;
             let content = frame.data.take().zip(frame.checksums.take());
             let count_max = if content.is_some() { PAGES_PER_WRITE_MAX } else { usize::MAX / PAGE_SIZE };
             let pages = pages(&header, count_max)?;
@@ -158,7 +169,7 @@ pub fn frame_request(id: RequestId, mut frame: Frame) -> Result<Request, Code> {
             if data.as_ref().is_some_and(|data| data.checksums.len() != usize::from(pages.count)) {
                 return Err(Code::InvalidArgument);
             }
-            GroupOperation::Place { key, pages, data, source_epoch }
+            GroupOperation::Place { key, pages, data, source_epoch, absent }
         }
         _ => return Err(Code::Unsupported),
     };

@@ -92,7 +92,7 @@ errors! {
     32  PointNeeded         Never   "later points build on the point, or a restore reads it" "delete the later points too with --with-later, or wait for the restore";
     33  DiskNotMounted      Never   "the place of a backup is below a mount point that is not mounted" "mount that disk; if it is gone for good, remove it from /etc/fstab or delete its mount unit";
     34  BackupUnencrypted   Never   "the source is encrypted, and its backup would not be" "give a passphrase with --key-file; to store the data unencrypted, give --allow-unencrypted";
-    35  DiskIncomplete      Never   "the file of a pool is an overlay, and the other files of its disk cannot come along" "follow the message; to take only the bytes of this file, give --alone";
+    35  DiskIncomplete      Never   "the file of a pool is an overlay or the backing file of one, and the other files of that disk cannot come along" "follow the message; --alone takes only the bytes of this file, and a rollback then changes the disk of each overlay on it";
     36  ImageAmbiguous      Never   "the file may be a raw disk or an image, and its name does not say which" "give --format raw to copy its bytes, or --detect to unpack and convert it as its content suggests";
     47  PointsDiffer        Never   "the snapshots have one name, but were taken at different times" "choose snapshots of xsan-cli vm snapshot or of a schedule, or roll back single disks with xsan-cli snapshot rollback";
     48  VolumeDeleted       Never   "the volume is deleted, and only its scheduled snapshots remain" "clone one of them with xsan-cli volume clone, or free their space with xsan-cli volume delete --now";

@@ -19,6 +19,12 @@ pub fn caller() -> u32 {
     CALLER.try_with(|thread| *thread).unwrap_or(0)
 }
 
+/// Whether a thread lives, and does not belong to the caller's process.
+pub fn is_of_another_process(thread: u32) -> bool {
+    let exists = |path: String| fs::exists(path).unwrap_or(false);
+    exists(format!("/proc/{thread}")) && !exists(format!("/proc/{}/task/{thread}", caller()))
+}
+
 /// Whether the caller ends as soon as it has its answer. The kernel turns a fatal signal into SIGKILL.
 ///
 /// Signals with a handler do not count: programs do not expect `EINTR` from a file.

@@ -97,7 +97,8 @@ pub const FAULTS_COLD: [&str; 15] = [
     "two stores wiped at once",
 ];
 /// Faults that may be missing in a run of 1,000 seeds.
-pub const FAULTS_RARE: [&str; 13] = [
+pub const FAULTS_RARE: [&str; 14] = [
+    "device hangs",
     "clone left its family",
     "volume left its family",
     "disk returned",

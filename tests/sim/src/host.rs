@@ -76,6 +76,9 @@ pub struct Host {
     pub in_flight: BTreeMap<u64, InFlight>,
     /// Until this time the capacity device is slower by `SLOW_FACTOR`.
     pub slow_until: u64,
+    /// Until this time the devices complete no read, and perhaps nothing else either.
+    pub hangs_until: u64,
+    pub hangs_only_reads: bool,
     /// Whether the cache device is also slow during that time.
     pub slow_cache: bool,
     /// A device whose next flush fails and loses the unflushed writes.
@@ -160,6 +163,8 @@ impl Host {
             read_cache: SimDevice::new(READ_CACHE_BYTES),
             in_flight: BTreeMap::new(),
             slow_until: 0,
+            hangs_until: 0,
+            hangs_only_reads: false,
             flush_to_fail: None,
             slow_cache: false,
             reported_slow_until: 0,
@@ -272,6 +277,9 @@ impl World {
         let this = &mut self.hosts[host];
         if this.slow_until > self.now && (this.slow_cache || action.device() == DeviceRole::Capacity) {
             wait *= SLOW_FACTOR;
+        }
+        if !this.hangs_only_reads || matches!(action, DiskAction::Read { .. }) {
+            wait += this.hangs_until.saturating_sub(self.now);
         }
         let mark = match &action {
             DiskAction::Flush { device, .. } => this.device(*device).mark(),

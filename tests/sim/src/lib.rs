@@ -39,8 +39,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 pub use faults::{FAULTS, FAULTS_COLD, FAULTS_RARE};
 pub use plan::{
-    AGED_SEEDS, COLD_SEEDS, GROWING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS, PATH_SEEDS, Plan,
-    RETURN_SEEDS,
+    AGED_SEEDS, COLD_SEEDS, GROWING_SEEDS, HANGING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS,
+    PATH_SEEDS, Plan, RETURN_SEEDS,
 };
 
 /// Counts of one run, or the sum of several.

@@ -33,6 +33,8 @@ pub const RETURN_SEEDS: std::ops::Range<u64> = 7_000_000..8_000_000;
 pub const LEAVING_SEEDS: std::ops::Range<u64> = 8_000_000..9_000_000;
 /// In these seeds, snapshots of single pages come and go all the time, and stores interleave their units.
 pub const AGED_SEEDS: std::ops::Range<u64> = 9_000_000..10_000_000;
+/// In these seeds, devices hang for seconds, and each read is first tried at any member.
+pub const HANGING_SEEDS: std::ops::Range<u64> = 10_000_000..11_000_000;
 
 /// The shortest down-out interval that an operator may set.
 pub const OUT_MIN: u64 = DOWN_OUT_MIN.as_nanos() as u64;
@@ -290,6 +292,15 @@ impl Plan {
             // Only a reader with a replica on its own host can overtake a late write.
             (plan.readers, plan.blocks) = (plan.nodes, 1 + random.below(2) as u32);
             (plan.parts, plan.think_ns) = (plan.parts.min(3), plan.think_ns.max(4 * MS));
+            return plan;
+        }
+        if HANGING_SEEDS.contains(&seed) {
+            let suits = |plan: &Self| plan.weights.slow > 0 && !plan.is_short_of_space() && plan.blocks < 10;
+            let mut plan =
+                std::iter::repeat_with(|| Self::draw(seed, &mut random)).find(suits).expect("it never ends");
+            (plan.weights.slow, plan.parts) = (plan.weights.slow.max(30), plan.parts.min(2));
+            (plan.part_ns, plan.think_ns) = (plan.part_ns.max(8 * SECOND), plan.think_ns.max(20 * MS));
+            plan.fault_interval_ns = plan.fault_interval_ns.max(600 * MS);
             return plan;
         }
         if AGED_SEEDS.contains(&seed) {

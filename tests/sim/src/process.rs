@@ -369,7 +369,8 @@ impl World {
             | Opcode::WriteZeroes
             | Opcode::Trim
             | Opcode::BlockStatus
-            | Opcode::Place => {
+            | Opcode::Place
+            | Opcode::PlacePartial => {
                 if let Some(code) = frame.header.status {
                     let answer = wire::answer_opcode(frame.header.opcode);
                     return self.send_on(connection, host, wire::failure_frame(answer, number, code));
@@ -642,9 +643,12 @@ impl World {
         what: GroupOperation,
     ) -> Option<()> {
         let own = self.hosts[host].node;
+        let asks_any =
+            matches!(purpose, Purpose::LocalRead(_)) && crate::HANGING_SEEDS.contains(&self.plan.seed);
+        let member = self.hosts[if asks_any { self.random.index(self.hosts.len()) } else { host }].node;
         let process = self.hosts[host].process.as_mut()?;
         let (node, epoch) = match purpose {
-            Purpose::LocalRead(_) => (own, process.map.local_route(group, own)?.1),
+            Purpose::LocalRead(_) => (member, process.map.local_route(group, member)?.1),
             _ => process.map.route(group).map(|(node, _, epoch)| (node, epoch))?,
         };
         let number = process.call(purpose, node, group)?;

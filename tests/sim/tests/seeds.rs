@@ -7,8 +7,8 @@ use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use xsan_sim::{
-    AGED_SEEDS, COLD_SEEDS, FAULTS, GROWING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS, PACKING_SEEDS, PATH_SEEDS,
-    Plan, RETURN_SEEDS, Summary,
+    AGED_SEEDS, COLD_SEEDS, FAULTS, GROWING_SEEDS, HANGING_SEEDS, LASTING_SEEDS, LEAVING_SEEDS,
+    PACKING_SEEDS, PATH_SEEDS, Plan, RETURN_SEEDS, Summary,
 };
 
 /// Seeds that found a defect which is not on record, so no other test can pin it.
@@ -69,6 +69,15 @@ fn seeds_that_pack_encrypt_and_cache_run_without_a_violation() {
     for fault in
         ["copy in the read cache damaged", "store with packed units stopped", "store opened from its summary"]
     {
+        assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
+    }
+}
+
+#[test]
+fn seeds_with_hanging_devices_run_without_a_violation() {
+    let mut total = Summary::default();
+    HANGING_SEEDS.take(6).for_each(|seed| total.add(&run(seed)));
+    for fault in ["device hangs", "read served by a local replica"] {
         assert!(total.faults.contains_key(fault), "no seed had this fault: {fault}");
     }
 }

@@ -261,6 +261,57 @@ fn a_disk_is_open_exclusively_and_has_no_lock() {
     open(0).unwrap().try_lock_shared().unwrap();
 }
 
+/// A read waited for as long as the disk of its home hung, although two replicas were up. `health` blamed the network.
+#[test]
+fn no_request_waits_for_a_hanging_disk_for_more_than_three_seconds() -> anyhow::Result<()> {
+    const WAIT_MAX: Duration = Duration::from_secs(3);
+    const MIB: usize = 1 << 20;
+    let scratch = tempfile::tempdir()?;
+    let disk = Disk::create(&scratch.path().join("disk"), DEVICE_BYTES)?;
+    let devices = [(VICTIM, vec![disk.device.path().to_owned()])].into();
+    let cluster = Cluster::start_with(3, NodeOptions { devices, ..NodeOptions::one_shard() })?;
+    let name = &cluster.node(VICTIM).name;
+    cluster.run("policy set default --locality auto")?;
+    cluster.run("volume create home --size 64MiB")?;
+    let mut client =
+        xsan_tests::load::nbd::Client::connect(cluster.node(VICTIM).socket(), "home", SETTLE_DEADLINE)?;
+    (0..64).try_for_each(|index| client.write(index << 20, &vec![index as u8 + 1; MIB]))?;
+    client.flush()?;
+    // The first request to meet the hang is a read at the home, then a write there, then a write from elsewhere.
+    cluster.run("policy create spread --locality any")?;
+    cluster.run("volume create spread --size 64MiB --policy spread")?;
+    let mut other = cluster.connect(0, "spread")?;
+    for first in ["read", "write", "remote write"] {
+        cluster.wait_healthy(RESYNC_DEADLINE)?;
+        cluster.wait_destaged()?;
+        disk.device.drop_cache()?;
+        let (hang, begun) = (disk.hold(), Instant::now());
+        let mut longest = Duration::ZERO;
+        for index in 0..64 {
+            let (started, mut page) = (Instant::now(), [index as u8 + 1; PAGE_SIZE]);
+            match first {
+                "read" => client.read((index << 20) + 8192, &mut page)?,
+                "write" => client.write(index << 20, &page)?,
+                _ => other.write(index << 20, &page)?,
+            }
+            assert_eq!(page, [index as u8 + 1; PAGE_SIZE]);
+            longest = longest.max(started.elapsed());
+        }
+        println!("{first}: the longest of 64 took {longest:?}, and all {:?}", begun.elapsed());
+        assert!(longest <= WAIT_MAX, "{first}: {longest:?}");
+        assert!(begun.elapsed() <= 2 * WAIT_MAX, "{first}: each group has waited by itself");
+        cluster.wait_finding(
+            "DEVICE_HANGS",
+            &format!("{} of node {name}", disk.device.path().display()),
+            true,
+        )?;
+        drop(hang);
+        cluster.wait_finding("DEVICE_HANGS", name, false)?;
+    }
+    cluster.wait_healthy(RESYNC_DEADLINE)?;
+    Ok(())
+}
+
 /// Six reads reached the devices, however many there were. Over hard disks that was 157 MB/s.
 #[test]
 fn one_connection_gets_64_large_reads_to_a_paused_device() -> anyhow::Result<()> {

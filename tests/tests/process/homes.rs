@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::GroupId;
-use xsan_tests::cluster::node::node_name;
+use xsan_tests::cluster::node::{NodeOptions, node_name};
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::load::nbd::Client;
 use xsan_tests::support::wait::{Look, until};
@@ -122,6 +122,50 @@ fn a_client_that_writes_nothing_does_not_keep_the_home() {
     verify(&mut reader, 1);
     let status = cluster.control().volume("vm").unwrap();
     assert_eq!((status.home, status.moving_to), (node_name(1), String::new()));
+}
+
+/// The move completed every partial unit of the snapshots. A cluster went from 29 % to 78 % full.
+#[test]
+fn the_snapshots_of_a_home_that_moves_stay_packed() -> anyhow::Result<()> {
+    const UNIT: usize = 64 << 10;
+    const SIZE: usize = 8 << 20;
+    let configure = |config: &mut serde_json::Value, _: &_| config["storage"]["compress_after"] = "1s".into();
+    let cluster = Cluster::start_with(3, NodeOptions { configure, ..NodeOptions::small() })?;
+    cluster.create_volume("vm", "8MiB", 3)?;
+    let (mut guest, mut content, mut taken) = (connect_locally(&cluster, 0, "vm"), vec![1; SIZE], Vec::new());
+    content.chunks(1 << 20).zip(0..).try_for_each(|(part, index)| guest.write(index << 20, part))?;
+    for round in 0..9 {
+        cluster.control().take_snapshot(&format!("vm@{round}"))?;
+        taken.push(content.clone());
+        // Each unit gets two separate pages.
+        for at in (0..SIZE).step_by(UNIT / 2).map(|at| at + round % 8 * 4096).filter(|_| round < 8) {
+            content[at..at + 4096].fill(2 + round as u8);
+            guest.write(at as u64, &content[at..at + 4096])?;
+        }
+    }
+    // The pages are twice the size of the volume. Whole units would be nine times that size.
+    let wait_packed = || {
+        cluster.wait_destaged()?;
+        until("packed snapshots", RESYNC_DEADLINE, || {
+            let times = cluster.status()?.used_bytes as f64 / (3 * SIZE) as f64;
+            Ok(if times <= 3.0 { Look::Done(()) } else { Look::NotYet(times.to_string()) })
+        })
+    };
+    wait_packed()?;
+    drop(guest);
+    cluster.run("cluster set home-delay 1s")?;
+    let mut guest = connect_locally(&cluster, 1, "vm");
+    guest.write(0, &content[..4096])?;
+    until("the end of the move", RESYNC_DEADLINE, || {
+        let status = cluster.control().volume("vm")?;
+        let is_done = status.home == node_name(1) && status.moving_to.is_empty();
+        Ok(if is_done { Look::Done(()) } else { Look::NotYet(format!("{status:?}")) })
+    })?;
+    wait_packed()?;
+    for (round, expected) in taken.iter().enumerate() {
+        assert!(cluster.content(2, &format!("vm@{round}"), SIZE)? == *expected, "snapshot {round}");
+    }
+    Ok(())
 }
 
 /// Writes 256 MiB as fast as it can, and reads them again.

@@ -316,7 +316,8 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     for name in ["copy", "top-s"] {
         let base = format!("images/{name}.backing-1");
         cluster.run(&format!("snapshot create {base}@b")).unwrap();
-        run_tool("qemu-io", ["-f", "raw", "-c", "write -P 1 1M 4k", &file(&format!("{name}.backing-1"))]).unwrap();
+        run_tool("qemu-io", ["-f", "raw", "-c", "write -P 1 1M 4k", &file(&format!("{name}.backing-1"))])
+            .unwrap();
         let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback {base}@b --yes"));
         refusal.refused_with(&[Code::DiskIncomplete], &[&format!("file of images/{name}")]).unwrap();
         cluster.run(&format!("snapshot delete {base}@b --yes")).unwrap();
@@ -401,6 +402,19 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     drop(disk);
     fs::read(file("top.qed")).unwrap();
     roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/top.qed"]).unwrap();
+    // An import, a rename and a clone into the pool make the record too.
+    fs::copy(file("top.qed"), cluster.directory().join("top.qed")).unwrap();
+    cluster.run_in_the_end("volume delete images/top.qed --yes").unwrap();
+    let plain = "xsan-cli volume import plain top.qed --format raw --replica-count 1";
+    for script in [
+        "xsan-cli volume import images/new top.qed --format raw".to_owned(),
+        format!("{plain}; xsan-cli volume rename plain images/new"),
+        format!("{plain}; xsan-cli snapshot create plain@s; xsan-cli volume clone plain@s images/new"),
+    ] {
+        shell(&cluster, &script).succeeded().unwrap();
+        roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/new"]).unwrap();
+        cluster.run_in_the_end("volume delete images/new --yes").unwrap();
+    }
     // A guest has written the header of an overlay to its raw disk.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();
     let raw =

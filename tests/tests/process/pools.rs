@@ -1,7 +1,8 @@
 //! Libvirt pools: `xsan-pool` serves volumes as files. The tests need root, for the mounts.
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{ErrorKind, Read};
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{ServePoolRequest, SetOvercommitRequest};
-use xsan_tests::cluster::node::program;
+use xsan_tests::cluster::node::{NodeOptions, program};
 use xsan_tests::cluster::{Answer, Cluster, SETTLE_DEADLINE};
 use xsan_tests::guests::pool::{Host, call};
 use xsan_tests::load::fio::{Job, Target};
@@ -305,6 +306,117 @@ fn a_file_grows_and_shrinks_while_its_program_reads() {
             assert_eq!(read, [1; 4096]);
         }
     });
+}
+
+/// Each write behind the end was a Raft commit, so a new qcow2 disk got 150 writes a second.
+#[test]
+fn a_file_grows_with_few_commits_and_keeps_its_exact_length() -> anyhow::Result<()> {
+    const PIECE: u64 = 8192;
+    let mut cluster = cluster_with_pool(2);
+    let (here, there) = (Host::start(&cluster, 0)?, Host::start(&cluster, 1)?);
+    let path = here.path("log");
+    let size = |cluster: &Cluster| cluster.control().volume("images/log").unwrap().volume.unwrap().size_bytes;
+    let append = |file: &File, pieces: std::ops::Range<u64>| {
+        pieces.into_iter().try_for_each(|index| {
+            file.write_all_at(&[index as u8 | 1; PIECE as usize], index * PIECE)?;
+            anyhow::ensure!(file.metadata()?.len() == (index + 1) * PIECE, "the length after piece {index}");
+            Ok(())
+        })
+    };
+    let (file, before) = (create(&path), cluster.control().map()?.version);
+    append(&file, 0..500)?;
+    let maps = cluster.control().map()?.version - before;
+    assert!(maps < 50, "{maps} maps");
+    file.sync_all()?;
+    assert!(File::open(there.path("log"))?.read_exact_at(&mut [0], 500 * PIECE - 1).is_ok());
+
+    for (round, first) in (500..).step_by(20).take(4).enumerate() {
+        append(&file, first..first + 10)?;
+        match round {
+            0 => here.replace_worker()?,
+            1 => drop(cluster.kill_data(0)?),
+            2 => drop(cluster.kill_control(0)?),
+            _ => {
+                cluster.kill_node(0)?;
+                cluster.restart(0)?;
+            }
+        }
+        assert_eq!(file.read_at(&mut [0; 512], (first + 10) * PIECE)?, 0, "round {round}");
+        append(&file, first + 10..first + 20)?;
+    }
+    expect(580 * PIECE, || size(&cluster));
+    append(&file, 580..600)?;
+    drop(file);
+    assert_eq!(size(&cluster), 600 * PIECE, "after the close");
+    let expected = Vec::from_iter((0..600).flat_map(|index| [index as u8 | 1; PIECE as usize]));
+    assert!(fs::read(there.path("log"))? == expected);
+
+    // The old end of a file that was longer must not count as the data of another writer.
+    expect(true, || cluster.control().volume("images/log").unwrap().attached.is_empty());
+    append(&File::create(&path)?, 0..590)?;
+    assert_eq!(size(&cluster), 590 * PIECE);
+
+    // The write of another host is kept, wherever it lands.
+    let open = |path| OpenOptions::new().read(true).write(true).open(path);
+    let (file, other) = (open(path)?, open(there.path("log"))?);
+    append(&file, 590..600)?;
+    other.write_all_at(b"other", 610 * PIECE)?;
+    drop(file);
+    let mut read = [0; 5];
+    other.read_exact_at(&mut read, 610 * PIECE)?;
+    assert_eq!(&read, b"other");
+    Ok(())
+}
+
+/// The file kept the length of the write that had failed, so a download that was resumed had zeroes in it.
+#[test]
+fn an_append_that_finds_no_room_leaves_the_length_as_it_was() -> anyhow::Result<()> {
+    let cluster = Cluster::start_small(1)?;
+    cluster.create_volume("parent", "1GiB", 1)?;
+    let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+    call(&cluster, async |mut client| client.serve_pool(request).await)?;
+    let host = Host::start(&cluster, 0)?;
+    let (mut file, mut written) = (create(&host.path("log")), 0);
+    let error = loop {
+        match file.write(&[1; 256 << 10]) {
+            Ok(count) => written += count as u64,
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
+    drop(file);
+    assert_eq!(cluster.control().volume("images/log")?.volume.map(|volume| volume.size_bytes), Some(written));
+    Ok(())
+}
+
+/// Files hung beyond `max_connections` and without descriptors, while `health` was clean.
+#[test]
+fn files_do_not_compete_with_remote_clients_and_fail_without_descriptors() -> anyhow::Result<()> {
+    let configure =
+        |config: &mut serde_json::Value, _: &Path| config["network"]["max_connections"] = 8.into();
+    let cluster = Cluster::start_with(1, NodeOptions { configure, ..NodeOptions::small() })?;
+    cluster.create_volume("parent", "1GiB", 1)?;
+    let request = ServePoolRequest { volume: "parent".into(), pool: "images".into() };
+    call(&cluster, async |mut client| client.serve_pool(request).await)?;
+    let host = Host::start(&cluster, 0)?;
+    let written = |index: usize| {
+        let file = create(&host.path(&index.to_string()));
+        file.write_all_at(&[1; 4096], 0).map(|()| file)
+    };
+    let remote = Vec::from_iter((0..9).filter_map(|_| TcpStream::connect(cluster.network().nbd(0)).ok()));
+    cluster.wait_finding("CONNECTIONS_FULL", "node-001", true)?;
+    let mut files = (0..12).map(written).collect::<Result<Vec<_>, _>>()?;
+    drop(remote);
+    cluster.kill_data(0)?;
+    files.iter().try_for_each(|file| file.write_all_at(&[2; 4096], 0))?;
+
+    let data = cluster.node(0).child("xsan-data")?.pid;
+    let limit = fs::read_dir(format!("/proc/{data}/fd"))?.count() * 8 / 7 + 8;
+    run("prlimit", [format!("--pid={data}"), format!("--nofile={limit}")])?;
+    let error = (12..60).find_map(|index| written(index).map(|file| files.push(file)).err());
+    assert_eq!(error.and_then(|error| error.raw_os_error()), Some(libc::ENFILE));
+    cluster.wait_finding("DESCRIPTORS_FULL", "node-001", true)?;
+    Ok(files.iter().try_for_each(|file| file.write_all_at(&[3; 4096], 0))?)
 }
 
 /// A shell with the arguments of libvirt's QEMU stands for the guest.

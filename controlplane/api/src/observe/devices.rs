@@ -1,5 +1,7 @@
 //! The removal of a device: its cost, and the reasons to refuse it. Also the disks that should be replaced.
 
+use std::collections::BTreeSet;
+
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, DataStarted, GroupChange};
 use xsan_control_core::state::error::Refusal;
@@ -17,10 +19,17 @@ use super::keepers::count_groups;
 use super::plans::{add_forecast, at_rate};
 use super::survey::Survey;
 
-/// The disks that announce their failure, or are too hot: each with its message and its remedy.
+/// The disks that hang, announce their failure, or are too hot: each with its message and its remedy.
 pub fn findings(survey: &Survey) -> Vec<(Check, String, String, String)> {
     let mut found = Vec::new();
     for node in survey.state.map().nodes.values() {
+        let data = survey.answers.get(&node.id).and_then(|answer| answer.status.data.as_ref());
+        let hanging = data.iter().flat_map(|data| &data.stores).map(|store| &store.hanging_device);
+        for device in BTreeSet::from_iter(hanging.filter(|device| !device.is_empty())) {
+            let object = format!("device {device} of node {}", node.name);
+            let (message, remedy) = ("it does not answer".to_owned(), Check::DeviceHangs.remedy().to_owned());
+            found.push((Check::DeviceHangs, object, message, remedy));
+        }
         for disk in survey.answers.get(&node.id).into_iter().flat_map(|answer| &answer.status.disks) {
             let object = || format!("device {} of node {}", disk.device, node.name);
             let label = format!("{}, serial {}", disk.model, disk.serial);

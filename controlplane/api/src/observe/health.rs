@@ -610,6 +610,13 @@ fn check_node(survey: &Survey, status: &proto::NodeStatus, found: &mut Findings)
     if let Some(why) = answer.status.data.as_ref().and_then(|data| data.unlocked_buffers.as_ref()) {
         found.add(Check::BuffersUnlocked, object(), format!("its buffers are not locked: {why}"));
     }
+    for data in answer.status.data.iter().filter(|data| data.client_refusal.is_some()) {
+        let check = match data.client_refusal() {
+            proto::ClientRefusal::TooMany => Check::ConnectionsFull,
+            proto::ClientRefusal::NoDescriptors => Check::DescriptorsFull,
+        };
+        found.add(check, object(), "it has refused a client in the last minute".to_owned());
+    }
     for (check, message) in status.cores.iter().flat_map(cores::problems) {
         found.add(check, object(), message);
     }

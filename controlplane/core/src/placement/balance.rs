@@ -7,8 +7,11 @@ use xsan_formats::ids::GroupId;
 use xsan_formats::map::{Group, Member, Pool};
 use xsan_formats::placement::Replica;
 
+use super::space::bytes_of;
+use super::usage::Usage;
 use super::{MemberState, Memory, View};
 use crate::lease::Health;
+use crate::state::Departure;
 use crate::state::command::GroupChange;
 use crate::timing::{BALANCE_AFTER, BALANCE_INTERVAL};
 
@@ -22,45 +25,62 @@ pub(super) fn moves_max(node_count: usize) -> usize {
     (2 * node_count).clamp(MOVES_MAX, 8 * MOVES_MAX)
 }
 
+/// While a node leaves, this many groups without data count as one move.
+const EMPTY_PER_MOVE: usize = 8;
+
 /// Returns changes for balance.
 ///
-/// There are none until every group is healthy, and has been for `BALANCE_AFTER` unless a store is leaving.
-pub fn balance(view: &View<'_>, memory: &mut Memory) -> Vec<GroupChange> {
+/// There are none until every group is healthy, and has been for `BALANCE_AFTER` unless a store or node is leaving.
+/// While a node leaves, each move that ends makes room for the next one at once.
+pub fn balance(view: &View<'_>, memory: &mut Memory, usage: &Usage) -> Vec<GroupChange> {
     let map = view.state.map();
     let groups = || map.groups_with_pools();
+    let is_draining = view.state.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+        && map.nodes.keys().any(|node| view.state.nodes().departure(*node) == Departure::Leaving);
+    let weight = |group: &Group| {
+        let acting = group.acting().map(|member| (member.node, member.store));
+        if is_draining && bytes_of(usage, group.id, acting) == Some(0) { 1 } else { EMPTY_PER_MOVE }
+    };
     let mut moving = 0;
     for (pool, group) in groups() {
         match condition(view, pool, group) {
             Condition::Healthy => {}
-            Condition::Moving => moving += 1,
-            Condition::Degraded => {
+            Condition::Moving => moving += weight(group),
+            Condition::Settling if is_draining => moving += weight(group),
+            Condition::Settling | Condition::Degraded => {
                 memory.healthy_since = None;
                 return Vec::new();
             }
         }
     }
     let since = *memory.healthy_since.get_or_insert(view.now);
-    let due = view.now.since(memory.balanced_at) >= BALANCE_INTERVAL;
     // A move within a node degrades its group, so each step of a removal would wait again.
     let mut stores = map.nodes.values().flat_map(|node| &node.data).flat_map(|data| &data.stores);
-    if !due || view.now.since(since) < BALANCE_AFTER && !stores.any(|store| store.leaving) {
+    let is_due = view.now.since(memory.balanced_at) >= BALANCE_INTERVAL
+        && (is_draining || view.now.since(since) >= BALANCE_AFTER || stores.any(|store| store.leaving));
+    if !is_due && !is_draining {
         return Vec::new();
     }
-    memory.balanced_at = view.now;
-    let next = |group| move_replica(view, group).or_else(|| change_store(view, group));
     // Before this level, the targets have no limit for each store.
     let limit = if view.state.feature_level() >= FeatureLevel::SPACE {
         moves_max(map.nodes.len())
     } else {
         MOVES_MAX
     };
-    let moves = groups().filter_map(|(_, group)| next(group)).take(limit.saturating_sub(moving));
-    let mut changes: Vec<GroupChange> = moves.collect();
-    let taken: Vec<_> = changes.iter().map(|change| change.group).collect();
-    let primaries = groups()
-        .filter(|(_, group)| !taken.contains(&group.id))
-        .filter_map(|(_, group)| move_primary(view, group));
-    changes.extend(primaries.take(PRIMARIES_PER_STEP));
+    let settled = || groups().map(|(_, group)| group).filter(|group| group.is_settled());
+    let next =
+        |group| Some((move_replica(view, group).or_else(|| change_store(view, group))?, weight(group)));
+    let fitting = settled().filter_map(next).map_while(|(change, weight)| {
+        moving += weight;
+        (moving <= limit * EMPTY_PER_MOVE).then_some(change)
+    });
+    let mut changes: Vec<GroupChange> = fitting.collect();
+    if is_due {
+        memory.balanced_at = view.now;
+        let taken: Vec<_> = changes.iter().map(|change| change.group).collect();
+        let others = settled().filter(|group| !taken.contains(&group.id));
+        changes.extend(others.filter_map(|group| move_primary(view, group)).take(PRIMARIES_PER_STEP));
+    }
     changes
 }
 
@@ -76,6 +96,8 @@ enum Condition {
     Healthy,
     /// The group has all its replicas, and a learner that will replace one of them.
     Moving,
+    /// The group has all its replicas, and its last change is not settled yet.
+    Settling,
     Degraded,
 }
 
@@ -88,8 +110,10 @@ fn condition(view: &View<'_>, pool: &Pool, group: &Group) -> Condition {
     let held = group.learners().filter(|learner| view.is_slow(learner.node)).count();
     let acting = group.acting().count();
     let wanted = usize::from(pool.replica_count).min(view.targets.get(&group.id).map_or(0, Vec::len));
-    if acting + held < wanted.max(1) || !group.is_settled() || !group.members.iter().all(healthy) {
+    if acting + held < wanted.max(1) || !group.members.iter().all(healthy) {
         return Condition::Degraded;
+    } else if !group.is_settled() {
+        return Condition::Settling;
     }
     if group.learners().count() > held || acting > usize::from(pool.replica_count) {
         return Condition::Moving;

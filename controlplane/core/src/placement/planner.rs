@@ -129,7 +129,7 @@ impl Planner {
         let mut changes = decide(&view, &mut self.memory, proposals);
         changes.extend(apply_operator_requests(&view, &changes));
         if changes.is_empty() {
-            changes = balance(&view, &mut self.memory);
+            changes = balance(&view, &mut self.memory, usage);
         }
         if changes.is_empty() {
             changes = move_urgently(&view, self.space.urgent_moves());

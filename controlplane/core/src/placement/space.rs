@@ -63,10 +63,10 @@ use crate::lease::Health;
 use crate::state::ClusterState;
 use crate::time::BootTime;
 use keepers::KeeperPlanner;
-use layout::{Access, Group, Layout, Place, RETURN_PERCENT, ReplicaState, Urgency, bytes_of};
+use layout::{Access, Group, Layout, Place, RETURN_PERCENT, ReplicaState, Urgency};
 
 pub use keepers::{KeeperPlan, NewKeeper};
-pub use layout::home_fill_percents;
+pub use layout::{bytes_of, home_fill_percents};
 
 /// How long a plan waits for the space report of a node that is up.
 /// A node that stays silent longer may get replicas that no other node can take.

@@ -237,7 +237,7 @@ impl Cluster {
             targets: &self.targets,
             just_elected: false,
         };
-        let changes = balance(&view, &mut self.memory);
+        let changes = balance(&view, &mut self.memory, &Default::default());
         let count = changes.len();
         self.apply(changes);
         count

@@ -9,9 +9,10 @@
 
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::VolumeId;
-use xsan_formats::limits::NAME_BYTES_MAX;
+use xsan_formats::limits::{NAME_BYTES_MAX, VOLUME_BYTES_MAX};
 use xsan_formats::map::Volume;
 use xsan_formats::proto::{self, FileResize};
+use xsan_formats::units::SECTOR_SIZE;
 
 use super::command::{NewVolume, Reply, ServePool, SetBackingFile};
 use super::error::StateError;
@@ -20,6 +21,9 @@ use super::{ClusterState, Touched, check_name};
 
 /// As in libvirt's own directories, other users only pass through to the files that libvirt gives them.
 const FIRST_OWNER: proto::FileOwner = proto::FileOwner { uid: 0, gid: 0, mode: 0o711 };
+
+/// A volume is ahead of its file by at most one of this many parts of the room in its pool, and in its quota.
+const AHEAD_PARTS: u64 = 8;
 
 /// The pool of a file, by the name of its volume.
 fn pool_of(name: &str) -> Option<&str> {
@@ -188,16 +192,60 @@ impl ClusterState {
         let id = VolumeId(resize.volume);
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?.clone();
         let shrinker = (resize.kind() == FileResize::Shrink).then_some(resize.run);
-        // Another host may have made the file larger meanwhile.
+        let own = self.volumes.ahead(id).filter(|ahead| ahead.token == resize.token);
+        if let Some(ahead) = own.filter(|_| resize.kind() == FileResize::Settle) {
+            // No client has used the rest, so it needs neither an erasure nor a closed volume.
+            let sectors = resize.size_bytes.min(volume.size_bytes).next_multiple_of(SECTOR_SIZE.into());
+            self.map.volumes[&id].size_bytes = sectors.max(ahead.least_bytes);
+            self.volumes.set_ahead(id, None, touched);
+            return Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())));
+        } else if resize.kind() == FileResize::Settle && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+            return Ok(Reply::Volume(Box::new(volume)));
+        }
+        // Another host may have made the file larger meanwhile. That host must not take this part back.
         if shrinker.is_none() && resize.size_bytes <= volume.size_bytes {
+            self.volumes.set_ahead(id, own, touched);
             return Ok(Reply::Volume(Box::new(volume)));
         }
         if resize.size_bytes > volume.size_bytes && self.file_waits_for_truncation(&volume) {
             return Err(StateError::VolumeErasing { name: volume.name });
         }
-        let reply = self.set_size(&volume.name, resize.size_bytes, shrinker, touched)?;
+        // Two writers would end each other's growth ahead, and leave a file that is too long.
+        let is_alone = own.is_some() || volume.attached_nodes.len() <= 1;
+        let ahead_bytes = if is_alone { self.room_ahead(&volume, resize) } else { 0 };
+        let reply = self.set_size(&volume.name, resize.size_bytes + ahead_bytes, shrinker, touched)?;
         self.volumes.set_grown(id, resize.kind() == FileResize::Grow, touched);
+        let ahead = proto::Ahead { token: resize.token, least_bytes: resize.size_bytes };
+        self.volumes.set_ahead(id, (ahead_bytes > 0).then_some(ahead), touched);
         Ok(reply)
+    }
+
+    /// By how much the volume of a growing file may get ahead of it.
+    fn room_ahead(&self, file: &Volume, resize: &proto::ResizeFileRequest) -> u64 {
+        let may = self.feature_level() >= FeatureLevel::SAFE_DEFAULTS
+            && resize.kind() == FileResize::Grow
+            && resize.token != 0;
+        let Some(parent) = pool_of(&file.name).and_then(|pool| self.pool_parent(pool)).filter(|_| may) else {
+            return 0;
+        };
+        let others = self.pool_files(&parent.libvirt_pool).filter(|other| other.id != file.id);
+        let used = others.map(|other| other.size_bytes).fold(resize.size_bytes, u64::saturating_add);
+        let quotas = self.catalog.quotas.iter();
+        let of_tenants =
+            quotas.filter(|one| one.provisioned_bytes_max != 0 && file.name.starts_with(&one.prefix));
+        let grown = resize.size_bytes.saturating_sub(file.size_bytes);
+        let free = of_tenants
+            .map(|one| {
+                one.provisioned_bytes_max
+                    .saturating_sub(self.provisions(&one.prefix).bytes)
+                    .saturating_sub(grown)
+            })
+            .fold(self.pool_limit(parent, parent.size_bytes).saturating_sub(used), u64::min);
+        let bytes = resize
+            .ahead_bytes
+            .min(free / AHEAD_PARTS)
+            .min(VOLUME_BYTES_MAX.saturating_sub(resize.size_bytes));
+        bytes - bytes % u64::from(SECTOR_SIZE)
     }
 
     /// A file without a policy of its own gets that of its pool, and values that the parent was given by itself.

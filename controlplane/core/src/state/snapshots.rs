@@ -363,6 +363,7 @@ impl ClusterState {
         self.locks.clear(volume);
         self.volumes.edit(volume).ends_clean = self.volumes.ends_clean(id);
         self.volumes.copy_backing_file(id, volume);
+        self.volumes.set_ahead(volume, None, touched);
         self.tasks.on_rolled_back(volume);
         self.note_drop(touched);
         Ok(reply)

@@ -354,6 +354,7 @@ impl ClusterState {
         }
         let volume = volume.clone();
         self.volumes.set_grown(volume.id, false, touched);
+        self.volumes.set_ahead(volume.id, None, touched);
         Ok(Reply::Volume(Box::new(volume)))
     }
 

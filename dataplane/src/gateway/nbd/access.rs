@@ -28,6 +28,8 @@ pub(super) struct Access<'a> {
     is_tls: bool,
     /// See `Opener::is_unprivileged`.
     is_unprivileged: bool,
+    /// The process has enough descriptors to keep this connection.
+    has_room: bool,
 }
 
 /// Only a node's own processes may open the volumes of buckets and file systems.
@@ -38,11 +40,11 @@ fn may_open(caller: &Caller, roster: &Roster, export: &str) -> bool {
 }
 
 impl<'a> Access<'a> {
-    pub fn new(guard: &'a Guard, address: Option<IpAddr>, opener: &Opener) -> Self {
+    pub fn new(guard: &'a Guard, address: Option<IpAddr>, opener: &Opener, has_room: bool) -> Self {
         let is_own = matches!(opener.tcp_ends[..], [client, gateway] if is_own_user(client, gateway));
         let peer =
             address.map(|address| Peer::at(address, if is_own { Proof::OwnUser } else { Proof::None }));
-        Self { guard, peer, is_tls: false, is_unprivileged: opener.is_unprivileged }
+        Self { guard, peer, is_tls: false, is_unprivileged: opener.is_unprivileged, has_room }
     }
 
     /// Lets a client on TCP wait while this node may not know that its user was deleted.
@@ -111,6 +113,10 @@ impl<'a> Access<'a> {
 
     /// Checks that the client may use `export`, or with `None` any export. Records a refusal.
     pub fn check(&self, export: Option<&str>) -> Result<(), Refusal> {
+        if !self.has_room {
+            let reason = "xsan-data has too few file descriptors; raise LimitNOFILE of its service";
+            return Err((reply::ERR_POLICY, format!("error {:?}: {reason}", Code::HostShort)));
+        }
         let Some(peer) = &self.peer else { return Ok(()) };
         let view = self.guard.trust.view();
         let caller = peer.caller(&view.roster);

@@ -39,6 +39,7 @@ use std::time::{Duration, Instant};
 use xsan_formats::error::Code;
 use xsan_formats::ids::VolumeId;
 use xsan_formats::limits::IO_TIMEOUT;
+use xsan_formats::proto::ClientRefusal;
 use xsan_trust::Guard;
 
 use crate::disk::buffers::BufferPool;
@@ -60,7 +61,7 @@ const RENEW_CHECKED: Duration = Duration::from_millis(1);
 /// Bounds of the gateway.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Most connections of all gateways that share one [`Counters`].
+    /// Most connections on TCP of all gateways that share one [`Counters`].
     pub connections_max: usize,
     /// Most bytes of buffers that one connection holds; they count until the replies are written.
     pub bytes_in_flight_max: usize,
@@ -177,6 +178,11 @@ impl<V: Volumes> Gateway<V> {
         Self { volumes, options, counters, share, listening: Listening::default(), sessions: Rc::default() }
     }
 
+    /// See [`Counters::recent_refusal`].
+    pub fn recent_refusal(&self) -> Option<ClientRefusal> {
+        self.counters.recent_refusal()
+    }
+
     /// Stops accepting connections, and ends every session once its received requests are answered.
     pub fn stop(&self) {
         self.counters.stop();
@@ -250,13 +256,14 @@ impl<V: Volumes> Gateway<V> {
         opener: Opener,
         address: Option<IpAddr>,
     ) {
-        let Some(connection) = self.counters.enter(self.options.connections_max) else {
-            self.counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-            xsan_common::warn_limited!(%peer, max = self.options.connections_max, "NBD connection refused");
+        let connection =
+            self.counters.enter(stream.as_raw_fd(), address.map(|_| self.options.connections_max));
+        // A pool must tell a refusal from a restart, so the handshake gives the reason.
+        if connection.as_ref().is_err_and(|refusal| refusal.is_none() || address.is_some()) {
             return;
-        };
-        self.counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
-        match self.converse(stream, &opener, address).await {
+        }
+        let access = Access::new(&self.options.guard, address, &opener, connection.is_ok());
+        match self.converse(stream, (&opener, access), address).await {
             Ok(()) => tracing::debug!(%peer, "NBD connection ended"),
             Err(reason) => {
                 self.counters.broken_connections.fetch_add(1, Ordering::Relaxed);
@@ -269,12 +276,12 @@ impl<V: Volumes> Gateway<V> {
     async fn converse(
         &self,
         stream: impl Socket,
-        opener: &Opener,
+        (opener, access): (&Opener, Access<'_>),
         address: Option<IpAddr>,
     ) -> Result<(), Closed> {
         let (socket, guard) = (stream.as_raw_fd(), &self.options.guard);
         let (reader, mut writer) = stream::split(stream, address.map(|address| (&guard.trust, address)));
-        let (mut receiver, access) = (Receiver::new(reader), Access::new(guard, address, opener));
+        let mut receiver = Receiver::new(reader);
         let (timeout, local) = (self.options.handshake_timeout, address.is_none().then_some(socket));
         match handshake::negotiate(
             (&mut receiver, &mut writer, local),

@@ -24,6 +24,8 @@ use crate::volume::request::{BlockOperation, BlockReply, BlockRequest, Refusal, 
 
 /// Longest range that one block status request examines. The client asks again for the rest.
 const BLOCK_STATUS_BYTES_MAX: u64 = 256 << 20;
+/// The same for a snapshot, whose long holes cost nothing. The volume's client ends the answer after as much data.
+const SNAPSHOT_STATUS_BYTES_MAX: u64 = 2 << 30;
 /// Most extents of one block status reply.
 const EXTENTS_MAX: usize = 4096;
 /// Memory of one block status request: first a byte for each page, then the reply.
@@ -274,7 +276,10 @@ impl<V: Volumes> Context<V> {
 
     /// Answers for each of the selected contexts, with a chunk of its own.
     pub async fn block_status(self: Rc<Self>, request: Request, one: bool, permit: Permit) {
-        let length = u64::from(request.length).min(BLOCK_STATUS_BYTES_MAX);
+        // Two contexts must answer for the same range.
+        let is_long = self.agreed.read_only && self.agreed.since.is_none();
+        let most = if is_long { SNAPSHOT_STATUS_BYTES_MAX } else { BLOCK_STATUS_BYTES_MAX };
+        let length = u64::from(request.length).min(most);
         let allocation = self.agreed.allocation.then_some((wire::CONTEXT_ALLOCATION_ID, None));
         let changed = self.agreed.since.map(|since| (wire::CONTEXT_CHANGED_ID, Some(since)));
         let mut contexts = allocation.into_iter().chain(changed).peekable();
@@ -284,8 +289,7 @@ impl<V: Volumes> Context<V> {
             let operation = BlockOperation::BlockStatus { extents_max, since };
             match self.submit((request.offset, length), operation, false).await {
                 Ok(BlockReply::Extents(extents)) => {
-                    let bytes =
-                        |bytes| u32::try_from(bytes).expect("the range is at most BLOCK_STATUS_BYTES_MAX");
+                    let bytes = |bytes| u32::try_from(bytes).expect("the range is at most 2 GiB");
                     let extents: Vec<_> =
                         extents.into_iter().map(|(length, answer)| (bytes(length), answer)).collect();
                     let done = contexts.peek().is_none();

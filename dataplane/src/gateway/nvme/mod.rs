@@ -28,6 +28,7 @@ mod target;
 pub mod wire;
 
 use std::cell::RefCell;
+use std::os::fd::AsRawFd;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -126,11 +127,7 @@ impl Gateway {
         let peer = peer.expect("NVMe has only TCP");
         spawn(async move {
             let (counters, max) = (&shared.counters, shared.options.connections_max);
-            let Some(connection) = counters.enter(max) else {
-                counters.refused_connections.fetch_add(1, Ordering::Relaxed);
-                return xsan_common::warn_limited!(%peer, max, "NVMe connection refused: raise network.max_connections");
-            };
-            counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
+            let Ok(connection) = counters.enter(socket.as_raw_fd(), Some(max)) else { return };
             if let Err(reason) = queue::serve(&shared, socket, peer).await {
                 counters.broken_connections.fetch_add(1, Ordering::Relaxed);
                 xsan_common::warn_limited!(%peer, %reason, "NVMe connection closed");

@@ -44,6 +44,7 @@ mod unanswered;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -81,7 +82,6 @@ pub struct Options {
     /// The directory of the sockets.
     pub directory: PathBuf,
     pub cluster: ClusterTag,
-    pub connections_max: usize,
     pub bytes_in_flight_max: usize,
     pub operations_in_flight_max: usize,
 }
@@ -290,16 +290,15 @@ impl<V: Volumes> Gateway<V> {
 
     /// Creates the device of a new connection, and serves it if the control plane admits its process.
     fn serve(&self, volume: VolumeId, socket: UnixStream, openers: &Openers) -> io::Result<()> {
-        let Inner { options, counters, .. } = &*self.0;
+        let counters = &self.0.counters;
         // A front end that connects again has closed its old connection, whose device must not touch the ring now.
         let of_volume = self.devices().filter(|device| device.volume == volume);
         let of_volume = of_volume.filter(|device| !device.end_if_closed()).count();
-        let counted = counters.enter(options.connections_max);
-        let Some(counted) = counted.filter(|_| of_volume < CONNECTIONS_PER_SOCKET_MAX) else {
+        if of_volume >= CONNECTIONS_PER_SOCKET_MAX {
             counters.refused_connections.fetch_add(1, Ordering::Relaxed);
             return Ok(());
-        };
-        counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
+        }
+        let Ok(counted) = counters.enter(socket.as_raw_fd(), None) else { return Ok(()) };
         let connection = Connection::new(volume, socket.try_clone()?, openers.clone(), counted);
         let (gateway, device) = (self.clone(), self.device_of(&Arc::new(connection)));
         spawn(async move {

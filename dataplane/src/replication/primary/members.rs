@@ -29,6 +29,9 @@ const SILENT_MAX_NS: u64 = 300_000_000;
 const BUSY_GROUPS_PER_WAIT: usize = 256;
 /// The primary also proposes to demote a member that has waiting entries and makes none durable for this long.
 const STALLED_MAX_NS: u64 = 2_000_000_000;
+/// A primary whose store hangs hands over only in an epoch of this age. Two such members would otherwise take turns
+/// before either could have the other demoted.
+const HAND_OVER_AFTER_NS: u64 = 1_000_000_000;
 
 /// Whether it is time to repeat an action that was last taken at `last_ns`.
 pub(super) fn is_due(last_ns: Option<u64>, every_ns: u64, now_ns: u64) -> bool {
@@ -269,8 +272,8 @@ impl Primary {
 
     /// Grants local reads to members that no append has reached under this map.
     ///
-    /// The first read from another node causes this. A grant for each new map would cost two frames for every group.
-    pub(super) fn grant_reads(&mut self, context: &mut Context<'_>) {
+    /// The first read from another node causes this, or a late read. A grant for each new map would cost two frames for every group.
+    pub fn grant_reads(&mut self, context: &mut Context<'_>) {
         let (own, Some(map)) = (context.node(), self.read_grant(context)) else { return };
         for member in self.members.iter_mut().filter(|member| member.synced && member.node != own) {
             if member.read_grant.replace(map) != Some(map) {
@@ -303,7 +306,10 @@ impl Primary {
         let member_count = self.members.len();
         let is_spare = member_count + usize::from(has_substitute) > self.min_replicas;
         let (last, patience) = (self.replica.last.seq, self.patience(context));
+        let hands_over = context.shared.hanging.contains(&self.replica.store)
+            && is_due(Some(self.since_ns), HAND_OVER_AFTER_NS, now_ns);
         for member in &mut self.members {
+            let hangs = hands_over && member.node == own;
             let durable = self.quorum.as_ref().and_then(|quorum| quorum.durable(member.node));
             let silent = member.node != own
                 && !member.synced
@@ -313,11 +319,11 @@ impl Primary {
                 && durable.is_some_and(|durable| durable < last)
                 && now_ns.saturating_sub(member.progress_ns) >= STALLED_MAX_NS;
             let flushes = self.flushes.waits_for(member.node, member_count, STALLED_MAX_NS, now_ns);
-            let wanted = member.diverged || (is_spare && (silent || stalled || flushes));
+            let wanted = member.diverged || (is_spare && (silent || stalled || flushes || hangs));
             if wanted && is_due(member.proposed_ns, PROPOSE_AGAIN_NS * patience, now_ns) {
                 member.proposed_ns = Some(now_ns);
                 xsan_common::warn_limited!(
-                    group = %id, node = %member.node, diverged = member.diverged, silent, stalled, flushes,
+                    group = %id, node = %member.node, diverged = member.diverged, silent, stalled, flushes, hangs,
                     "proposing to demote a member of the acting set"
                 );
                 let change = if member.diverged { Change::Exclude } else { Change::Demote };

@@ -135,6 +135,13 @@ impl Primary {
         let Merge { key, unit, into, is_needed } = merge;
         let pages = PageRange::of_unit(unit);
         let version = self.replica.unit_version_after(context, key, unit, self.replica.applied);
+        // The units below a partial one may still be on their way from another pool.
+        if version.is_partial()
+            && context.shared.lineages.map().copied_from(key.lineage).is_some()
+            && context.stores.view(self.replica.store).interleaves(key)
+        {
+            return Start::Failed;
+        }
         let is_completion = into == key.layer;
         let is_empty = if is_completion {
             self.reads_no_data(context, key, unit)

@@ -314,7 +314,7 @@ impl Primary {
         self.continue_scrub(context);
         self.continue_search(context);
         self.on_progress(context);
-        if !self.is_busy() {
+        if !self.is_busy() && !context.shared.hanging.contains(&self.replica.store) {
             context.shared.ticking.remove(&self.id);
         }
     }

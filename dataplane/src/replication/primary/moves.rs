@@ -220,7 +220,7 @@ impl Primary {
         let readers = to.and_then(|to| context.shared.lineages.get(to));
         for layer in self.layers_of(context, key).into_iter().filter(is_copied) {
             let key = BlockKey { layer, ..key };
-            // Partial units are copied whole, so they hide the units below them.
+            // The partial units of a clone are copied whole, so they hide the units below them.
             let (unread, shadowed) =
                 readers.map_or((0, 0), |readers| self.unread_units(context, readers, key));
             let present = self.replica.unit_versions_after(context, key, self.replica.applied);
@@ -236,7 +236,10 @@ impl Primary {
                     Some((last, run))
                         if *last == layer
                             && run.end() == pages.first
-                            && run.count < PART_UNITS * pages.count =>
+                            && run.count < PART_UNITS * pages.count
+                            && [run.first_unit(), unit as u8]
+                                .iter()
+                                .all(|unit| self.absent_in_move(context, key, *unit) == 0) =>
                     {
                         run.count += pages.count;
                     }
@@ -279,8 +282,11 @@ impl Primary {
     /// Sends a part of the block to the new group. Without data, the group removes the whole block.
     fn place(&self, context: &mut Context<'_>, (layer, pages): (Layer, PageRange), data: Option<PageData>) {
         let moving = self.moves.block().expect("the caller has checked that");
-        let key = moving.target(layer);
-        let operation = GroupOperation::Place { key, pages, data, source_epoch: self.epoch };
+        let (key, unit) = (moving.target(layer), pages.first_unit());
+        let is_unit = data.is_some() && pages == PageRange::of_unit(unit);
+        let absent =
+            if is_unit { self.absent_in_move(context, BlockKey { layer, ..moving.key() }, unit) } else { 0 };
+        let operation = GroupOperation::Place { key, pages, data, source_epoch: self.epoch, absent };
         context.out.push(Action::Place { group: self.id, token: moving.token(), operation });
     }
 
@@ -464,14 +470,24 @@ impl Primary {
     /// Carries out a part of a block that moves to this group.
     pub(super) fn start_place(&mut self, context: &mut Context<'_>, waiting: Waiting) {
         let Request { id, durability, operation, .. } = waiting.request;
-        let GroupOperation::Place { key, pages, data, .. } = operation else {
+        let GroupOperation::Place { key, pages, data, absent, .. } = operation else {
             unreachable!("the caller passes only these")
         };
         let durability = if Mutation::MoveUnflushed.is_on() { Durability::OnFlush } else { durability };
         if let Err(code) = self.admit_place(context, key, pages, data.is_some()) {
             return context.complete(id, Err(code));
         }
+        let stays_partial = absent != 0
+            && context.stores.view(self.replica.store).interleaves(key)
+            && self.replica.unit_version(context, key, pages.first_unit()) == Version::ZERO;
         match data {
+            // Until the stores have interleaved it, the unit takes the room of a whole one.
+            Some(_) if stays_partial && self.is_packing_behind(context) => {
+                return context.complete(id, Err(Code::Busy));
+            }
+            Some(data) if stays_partial => {
+                return self.sequence_partial(context, id, (key, pages), (data, absent), durability);
+            }
             Some(page) if pages.count == 1 => {
                 return self.sequence_whiteout(
                     context,

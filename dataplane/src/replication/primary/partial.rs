@@ -9,7 +9,7 @@
 //! - It has most of its pages, or is old enough to cool. It is then *completed*: written whole, with the pages below.
 //! - Only partial units still read a unit below. With one of them, its pages move down, and it is freed.
 //!   Several are completed unless they are interleaved, and the unit below is freed.
-//! - It moves to another pool, where it arrives complete.
+//! - It moves to another pool, and is not interleaved there, or only a clone moves. It then arrives complete.
 //!
 //! `merges` reads and writes the units.
 //!
@@ -19,6 +19,7 @@
 
 use std::collections::BTreeSet;
 
+use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{BlockKey, Layer, Version};
 use xsan_formats::map::Durability;
 use xsan_formats::mutation::Mutation;
@@ -26,6 +27,7 @@ use xsan_formats::units::{PageRange, UNITS_PER_BLOCK};
 
 use super::Primary;
 use super::merges::{Merge, Start};
+use crate::replication::action::RequestId;
 use crate::replication::context::Context;
 use crate::replication::lineages::LayerTree;
 use crate::store::{Entry, PageData, ReadPages, is_sparse, unit_bits};
@@ -167,6 +169,44 @@ impl Primary {
                 self.submit_write(context, None, if is_packed { entry.into_copy() } else { entry }, false);
             }
             first += run.len();
+        }
+    }
+
+    /// The pages that a moving unit may go on lacking in its new group. 0: it must arrive complete.
+    pub(super) fn absent_in_move(&self, context: &Context<'_>, key: BlockKey, unit: u8) -> u16 {
+        let (lineages, version) = (&context.shared.lineages, self.replica.unit_version(context, key, unit));
+        // A whiteout that hides nothing does not move.
+        let has_data = |layer| !self.reads_no_data(context, BlockKey { layer, ..key }, unit);
+        let stays = is_sparse(version)
+            && lineages.map().feature_level >= FeatureLevel::SAFE_DEFAULTS
+            && lineages.get(key.lineage).is_some_and(|tree| !tree.moves_part())
+            && context.stores.view(self.replica.store).interleaves(key)
+            && self.holder_below(context, key, unit).is_some_and(has_data);
+        if stays { version.absent() } else { 0 }
+    }
+
+    /// Writes a unit that has moved here, without its absent pages. The last entry answers the request.
+    pub(super) fn sequence_partial(
+        &mut self,
+        context: &mut Context<'_>,
+        request: RequestId,
+        (key, whole): (BlockKey, PageRange),
+        (data, absent): (PageData, u16),
+        durability: Durability,
+    ) {
+        let (mut left, mut starts) = (!absent, 1 << whole.first_unit());
+        while left != 0 {
+            let first = left.trailing_zeros() as u16;
+            let count = (left >> first).trailing_ones() as u16;
+            left &= u16::MAX.unbounded_shl(u32::from(first + count));
+            let (pages, run) =
+                (PageRange::new(whole.first + first, count), data.slice(first.into(), count.into()));
+            let entry = starting_partial(
+                self.next_entry(context, key, pages, Some(run)),
+                std::mem::take(&mut starts),
+            );
+            let request = (left == 0).then_some(request);
+            self.submit_write(context, request, entry.into_copy(), durability == Durability::EveryWrite);
         }
     }
 

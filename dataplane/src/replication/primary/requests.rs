@@ -143,8 +143,9 @@ fn check_operation(operation: &GroupOperation) -> Result<(), Code> {
             let (start, length) = (*offset as usize, bytes.len());
             length > 0 && start + length <= BLOCK_SIZE && start % PAGE_SIZE + length <= PAGE_SIZE
         }
-        GroupOperation::Place { pages, data: Some(data), .. } => {
+        GroupOperation::Place { pages, data: Some(data), absent, .. } => {
             (pages.count == 1 || pages.is_whole_units())
+                && (*absent == 0 || *absent != u16::MAX && *pages == PageRange::of_unit(pages.first_unit()))
                 && usize::from(pages.count) <= PAGES_PER_WRITE_MAX
                 && data.bytes.len() == pages.bytes()
         }

@@ -1,13 +1,39 @@
 //! Block status: which ranges of a volume hold data, or differ from a snapshot.
 
+use std::collections::VecDeque;
+use std::rc::Rc;
+
 use xsan_formats::error::Code;
-use xsan_formats::ids::VolumeHandle;
+use xsan_formats::ids::{BlockIndex, VolumeHandle, VolumeId};
 use xsan_formats::units::{BLOCK_SIZE, PAGE_SIZE, PAGES_PER_BLOCK, PAGES_PER_UNIT};
 
+use super::listing::Listed;
 use super::{Context, PARTS_MAX, VolumeClient, comparable};
 use crate::replication::Reply;
 use crate::volume::request::BlockReply;
 use crate::volume::split::{self, CoverPart};
+
+/// After a hole of this length, the groups are asked for their blocks.
+const LIST_AFTER_BYTES: u64 = 8 * BLOCK_SIZE as u64;
+/// Most blocks for which one request asks their groups: those of an unaligned range of 256 MiB.
+const ASKED_MAX: usize = 65;
+const OUTLINES_MAX: usize = 8;
+
+/// The last list of blocks of some snapshots, the newest first. A snapshot never changes, and its id is not used again.
+#[derive(Default)]
+pub(super) struct Outlines(VecDeque<(VolumeId, Rc<Listed>)>);
+
+impl Outlines {
+    fn of(&self, snapshot: VolumeId) -> Option<Rc<Listed>> {
+        self.0.iter().find(|(id, _)| *id == snapshot).map(|(_, listed)| Rc::clone(listed))
+    }
+
+    fn insert(&mut self, snapshot: VolumeId, listed: Rc<Listed>) {
+        self.0.retain(|(id, _)| *id != snapshot);
+        self.0.push_front((snapshot, listed));
+        self.0.truncate(OUTLINES_MAX);
+    }
+}
 
 impl VolumeClient {
     /// Returns at most `extents_max` extents from `offset` on. Neighbours of the same kind are joined.
@@ -25,11 +51,38 @@ impl VolumeClient {
         assert!(extents_max > 0);
         let parts = split::cover(context.address, offset, length);
         let mut extents: Vec<(u64, bool)> = Vec::new();
-        let mut seen = 0;
+        let (mut seen, mut asked) = (0, 0);
         // The answer has room for all extents of this many blocks, however fragmented the blocks are.
         let mut count = (extents_max / PAGES_PER_BLOCK).max(1);
-        while seen < parts.len() {
-            let batch = &parts[seen..parts.len().min(seen + count)];
+        let mut listed = self.outlines.borrow().of(context.volume).filter(|_| since.is_none());
+        let mut may_list = since.is_none();
+        while seen < parts.len() && asked < ASKED_MAX {
+            let block = parts[seen].key.index;
+            let is_long_hole = matches!(extents.last(), Some((bytes, false)) if *bytes >= LIST_AFTER_BYTES);
+            if may_list && is_long_hole && listed.as_ref().is_none_or(|listed| !listed.covers(block)) {
+                listed = self.list_from(context, block, parts.len() - seen).await?;
+                may_list = listed.is_some();
+            }
+            let is_hole =
+                |part: &CoverPart| listed.as_ref().is_some_and(|listed| listed.is_hole(part.key.index));
+            if is_hole(&parts[seen]) {
+                if !append(&mut extents, extents_max, parts[seen].bytes(), false) {
+                    break;
+                }
+                seen += 1;
+                continue;
+            }
+            // Within a hole the batches stay short, so that a list takes over soon.
+            let most = if may_list && extents.last().is_none_or(|(_, held)| !held) {
+                count.min(PARTS_MAX)
+            } else {
+                count
+            };
+            let batch = &parts[seen..][..parts[seen..]
+                .iter()
+                .take(most.min(ASKED_MAX - asked))
+                .take_while(|part| !is_hole(part))
+                .count()];
             let states = match since {
                 Some(since) => self.changed(context, batch, since).await?,
                 None => self.held(context, batch).await?,
@@ -38,17 +91,38 @@ impl VolumeClient {
                 if held.len() != usize::from(part.pages.count) {
                     return Err(Code::FrameInvalid);
                 }
-                if !append_extents(&mut extents, extents_max, part, &held) {
+                let mut pages = held.iter().enumerate();
+                if !pages
+                    .all(|(page, held)| append(&mut extents, extents_max, part.bytes_of_page(page), *held))
+                {
                     return Ok(BlockReply::Extents(extents));
                 }
             }
-            seen += batch.len();
+            (seen, asked) = (seen + batch.len(), asked + batch.len());
             // The next batch assumes the fragmentation seen so far.
             // While a single extent continues, the batch size may double.
             let room = extents_max - extents.len();
             count = seen * room.max(extents.len()) / extents.len();
         }
         Ok(BlockReply::Extents(extents))
+    }
+
+    /// Lists `count` blocks. The list of a snapshot goes further, and serves the next requests too.
+    async fn list_from(
+        &self,
+        context: &Context,
+        first: BlockIndex,
+        count: usize,
+    ) -> Result<Option<Rc<Listed>>, Code> {
+        let map = self.transport.map();
+        let snapshot = map.volumes.get(&context.volume).filter(|volume| volume.snapshot_of.is_some());
+        let end =
+            snapshot.map_or(first.0 + count as u32, |one| one.size_bytes.div_ceil(BLOCK_SIZE as u64) as u32);
+        let listed = self.list(context, first.0..end, None).await?.map(Rc::new);
+        if let Some(listed) = listed.clone().filter(|_| snapshot.is_some()) {
+            self.outlines.borrow_mut().insert(context.volume, listed);
+        }
+        Ok(listed)
     }
 
     /// For each part, whether each of its pages holds data.
@@ -99,21 +173,13 @@ impl VolumeClient {
     }
 }
 
-/// Appends the pages of one part. Returns false if that would need more than `extents_max` extents.
-fn append_extents(
-    extents: &mut Vec<(u64, bool)>,
-    extents_max: usize,
-    part: &CoverPart,
-    held: &[bool],
-) -> bool {
-    for (index, held) in held.iter().enumerate() {
-        let bytes = part.bytes_of_page(index);
-        let count = extents.len();
-        match extents.last_mut() {
-            Some((length, last)) if *last == *held => *length += bytes,
-            _ if count == extents_max => return false,
-            _ => extents.push((bytes, *held)),
-        }
+/// Returns false if these bytes would need more than `extents_max` extents.
+fn append(extents: &mut Vec<(u64, bool)>, extents_max: usize, bytes: u64, held: bool) -> bool {
+    let count = extents.len();
+    match extents.last_mut() {
+        Some((length, last)) if *last == held => *length += bytes,
+        _ if count == extents_max => return false,
+        _ => extents.push((bytes, held)),
     }
     true
 }

@@ -51,6 +51,23 @@ impl VolumeClient {
         Err(Code::WritesUnflushed)
     }
 
+    /// A discard has skipped holes. They may come from another one that is not flushed yet, so they count as written.
+    pub(super) async fn on_holes_skipped(
+        &self,
+        context: &Context,
+        sent_in: MapVersion,
+        fua: bool,
+    ) -> Result<(), Code> {
+        let groups =
+            Vec::from_iter(self.transport.map().pools.get(&context.pool).into_iter().flat_map(Pool::groups));
+        self.dirty
+            .with(context.volume, |dirty| groups.iter().for_each(|group| dirty.on_written(*group, sent_in)));
+        if fua || !context.client.connection().get().is_none_or(Connection::may_leave_unflushed) {
+            self.flush_groups(context, &|pool| pool.groups().collect(), &|_| false).await?;
+        }
+        Ok(())
+    }
+
     /// Flushes the volumes that got no write for some seconds, so that a later loss does not concern their clients.
     ///
     /// The shard calls this regularly. A flush that fails is due again.
@@ -185,7 +202,7 @@ impl VolumeClient {
             .filter_map(|group| {
                 Some((
                     group,
-                    self.start(group, (Durability::OnFlush, Urgency::Normal), GroupOperation::Flush)?,
+                    self.start(group, (Durability::OnFlush, Urgency::Normal), GroupOperation::Flush, None)?,
                 ))
             })
             .collect();

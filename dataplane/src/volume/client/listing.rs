@@ -1,12 +1,13 @@
 //! Finds the blocks of a volume that have data, or may differ from a snapshot, with one request for each group.
 //!
-//! Block status needs requests for each block. Backups use it only for the blocks that are listed here.
+//! Block status and discards need a request for each block. So they skip the blocks that are not listed here.
 //!
 //! Groups cannot list blocks below feature level 5, while the volume moves, or after it has lost blocks.
 //! Then every block is `Unknown`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use xsan_formats::error::Code;
 use xsan_formats::feature::FeatureLevel;
@@ -26,6 +27,23 @@ const RUNS_MAX: usize = 4096;
 /// Most blocks of an answer without lists. The client then asks again, and a move may have ended.
 const UNLISTED_MAX: u32 = 16_384;
 
+/// The blocks of a range that may have data, or differ from a snapshot.
+#[derive(Debug)]
+pub(super) struct Listed {
+    range: Range<u32>,
+    blocks: BTreeSet<u32>,
+}
+
+impl Listed {
+    pub(super) fn covers(&self, block: BlockIndex) -> bool {
+        self.range.contains(&block.0)
+    }
+
+    pub(super) fn is_hole(&self, block: BlockIndex) -> bool {
+        self.covers(block) && !self.blocks.contains(&block.0)
+    }
+}
+
 impl VolumeClient {
     /// Returns runs of blocks, from the block of `offset` on. They may end before the volume does.
     pub(super) async fn list_blocks(
@@ -36,7 +54,6 @@ impl VolumeClient {
     ) -> Result<BlockReply, Code> {
         let map = self.transport.map();
         let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
-        let pool = map.pools.get(&volume.pool).ok_or(Code::VolumeNotFound)?;
         let (first, mut end) = ((offset / BLOCK) as u32, volume.size_bytes.div_ceil(BLOCK) as u32);
         let mut compared = since;
         if let Some(since) = since {
@@ -52,13 +69,29 @@ impl VolumeClient {
                 }
             }
         }
-        let unlisted = BlockReply::Blocks(vec![((end - first).min(UNLISTED_MAX), BlockContent::Unknown)]);
+        let Some(listed) = self.list(context, first..end, compared).await? else {
+            return Ok(BlockReply::Blocks(vec![((end - first).min(UNLISTED_MAX), BlockContent::Unknown)]));
+        };
+        let others = if compared.is_some() { BlockContent::Same } else { BlockContent::Zero };
+        Ok(BlockReply::Blocks(runs(&listed.blocks, first, listed.range.end, others)))
+    }
+
+    /// Lists the blocks of a range, or of its beginning. `None`: the groups cannot, or the range is too short.
+    pub(super) async fn list(
+        &self,
+        context: &Context,
+        Range { start: first, mut end }: Range<u32>,
+        compared: Option<VolumeHandle>,
+    ) -> Result<Option<Listed>, Code> {
+        let map = self.transport.map();
+        let volume = map.volumes.get(&context.volume).ok_or(Code::VolumeNotFound)?;
+        let pool = map.pools.get(&volume.pool).ok_or(Code::VolumeNotFound)?;
         // Block status for a few blocks is cheaper than a request to each group.
         if map.feature_level < FeatureLevel::BLOCK_LISTS
             || volume.has_lost_blocks
-            || end - first <= u32::from(pool.group_count)
+            || end.saturating_sub(first) <= u32::from(pool.group_count)
         {
-            return Ok(unlisted);
+            return Ok(None);
         }
         let Address { lineage, token } = context.address;
         let key = BlockKey::for_client(lineage, token, BlockIndex(first));
@@ -70,7 +103,7 @@ impl VolumeClient {
             };
             for list in groups.iter().map(ask).collect::<Vec<_>>() {
                 let list = match list.await {
-                    Err(Code::Moved) => return Ok(unlisted),
+                    Err(Code::Moved) => return Ok(None),
                     list => list?,
                 };
                 if list.iter().any(|index| index.0 < first) {
@@ -85,10 +118,9 @@ impl VolumeClient {
         }
         // A group may have answered only because it was emptied meanwhile.
         if self.transport.map().volumes.get(&context.volume).is_some_and(|now| now.has_lost_blocks) {
-            return Ok(unlisted);
+            return Ok(None);
         }
-        let others = if compared.is_some() { BlockContent::Same } else { BlockContent::Zero };
-        Ok(BlockReply::Blocks(runs(&blocks, first, end, others)))
+        Ok(Some(Listed { range: first..end, blocks }))
     }
 
     /// Asks one group, with retries.
@@ -116,6 +148,7 @@ impl VolumeClient {
                 group,
                 (context.durability, Urgency::Normal),
                 GroupOperation::Blocks { key, since },
+                None,
             ) {
                 Some((_, call)) => call.await,
                 None => Err(Code::GroupInactive),

@@ -87,6 +87,7 @@ struct FakeTransport {
     /// The nodes that were asked to flush.
     flushes: RefCell<Vec<NodeId>>,
     now_ns: Cell<u64>,
+    last_node: Cell<Option<NodeId>>,
 }
 
 impl Transport for FakeTransport {
@@ -94,7 +95,8 @@ impl Transport for FakeTransport {
         Rc::new(self.map.borrow().clone())
     }
 
-    fn send(&self, number: u64, _: Target, durability: Durability, operation: GroupOperation) {
+    fn send(&self, number: u64, to: Target, durability: Durability, operation: GroupOperation) {
+        self.last_node.set(Some(to.node));
         self.sent.borrow_mut().push(number);
         self.operations.borrow_mut().push((durability, operation));
     }
@@ -166,6 +168,7 @@ impl Rig {
             operations: RefCell::default(),
             flushes: RefCell::default(),
             now_ns: Cell::new(1),
+            last_node: Cell::default(),
         });
         let (pending, pool) = (PendingRequests::default(), BufferPool::anonymous(16 << 20));
         let client = VolumeClient::new(
@@ -655,9 +658,49 @@ fn groups_list_blocks_only_from_feature_level_five_on_and_not_during_a_move() {
     });
 }
 
+/// A discard of 100 GiB of holes wrote 25,600 entries to each journal, and block status asked for each block.
+#[test]
+fn discards_and_block_status_skip_the_blocks_that_no_group_lists() {
+    const BLOCK: u64 = BLOCK_SIZE as u64;
+    run(async {
+        let rig = Rig::with(ClusterMap { feature_level: FeatureLevel::BLOCK_LISTS, ..map(&[NODE]) });
+        let list = |index: usize| {
+            let blocks = Reply::Blocks(vec![xsan_formats::ids::BlockIndex(100)]);
+            let number = rig.transport.sent.borrow()[index];
+            rig.pending.complete(number, Ok(Answer::Reply(blocks, Served::default())));
+        };
+        let result = rig.start(BlockOperation::Trim { fua: true }, 0, 256 * BLOCK);
+        rig.until_sent(1).await;
+        list(0);
+        rig.until_sent(2).await;
+        rig.answer(1, Ok(()));
+        rig.until_sent(3).await;
+        assert!(result.borrow().is_none(), "the holes may come from a discard that is not flushed");
+        rig.answer_flush(2, &[0]);
+        monoio::time::sleep(LONG).await;
+        assert!(matches!(result.take(), Some(Ok(BlockReply::Done))) && rig.sent() == 3);
+
+        let result =
+            rig.start(BlockOperation::BlockStatus { extents_max: 8192, since: None }, 0, 256 * BLOCK);
+        rig.until_sent(3 + 8).await;
+        (3..3 + 8).for_each(|index| rig.answer_status(index, vec![false; 1024]));
+        rig.until_sent(12).await;
+        list(11);
+        rig.until_sent(13).await;
+        rig.answer_status(12, vec![true; 1024]);
+        monoio::time::sleep(LONG).await;
+        let Some(Ok(BlockReply::Extents(extents))) = result.take() else { panic!("no extents") };
+        assert_eq!(
+            (extents, rig.sent()),
+            (vec![(100 * BLOCK, false), (BLOCK, true), (155 * BLOCK, false)], 13)
+        );
+    });
+}
+
 /// A guest that only read waited for ever on a hung device of its own node, although the primary was well.
 #[test]
 fn a_slow_local_read_goes_to_the_primary_and_later_reads_do_so_at_once() {
+    use super::members::{LOCAL_PAUSE_NS, READ_WAIT_MAX_NS};
     run(async {
         let mut map = map(&[OTHER_NODE, NODE]);
         let [first, second] = [0, 1].map(|index| GroupId::new(POOL, index));
@@ -669,20 +712,28 @@ fn a_slow_local_read_goes_to_the_primary_and_later_reads_do_so_at_once() {
         let resent_after = async |ns: u64| {
             let before = rig.sent();
             rig.transport.now_ns.set(rig.transport.now_ns.get() + ns);
-            rig.client.end_slow_local_reads();
+            rig.client.redirect_late_reads();
             monoio::time::sleep(LONG).await;
             rig.sent() - before
         };
         rig.start(BlockOperation::Read, 0, 4096);
         rig.until_sent(1).await;
-        assert_eq!(resent_after(LOCAL_WAIT_MAX_NS - 1).await, 0);
+        assert_eq!(resent_after(READ_WAIT_MAX_NS - 1).await, 0);
         assert_eq!(resent_after(1).await, 1);
         rig.start(BlockOperation::Read, 0, 4096);
         rig.until_sent(3).await;
+        assert_eq!(
+            resent_after(READ_WAIT_MAX_NS).await,
+            2,
+            "the primary is late too, so both try the member"
+        );
+        assert_eq!(resent_after(READ_WAIT_MAX_NS).await, 0, "each member is asked once");
         assert_eq!(resent_after(LOCAL_PAUSE_NS).await, 0, "both reads wait for the primary");
         rig.start(BlockOperation::Read, 0, 4096);
-        rig.until_sent(4).await;
-        assert_eq!(resent_after(LOCAL_WAIT_MAX_NS).await, 1, "the third read was local again");
+        rig.until_sent(6).await;
+        let last_node = || rig.transport.last_node.get().unwrap();
+        assert_eq!(last_node(), NODE, "the third read is local again");
+        assert_eq!((resent_after(READ_WAIT_MAX_NS).await, last_node()), (1, OTHER_NODE));
     });
 }
 

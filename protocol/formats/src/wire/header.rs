@@ -64,6 +64,8 @@ opcodes! {
     /// The use of a volume's limits at the sender's node, from shard 0 to shard 0. Needs feature level 4.
     /// Its meta part is `demand::Demand`. There is no reply.
     27 Demand;
+    /// Like `Place`, for one unit that may stay partial. Its meta part is `replication::PartialMeta`. Needs feature level 8.
+    28 PlacePartial;
     // Opcodes 32 to 63 are replication.
     /// One entry of a group's order. Its meta part is `replication::AppendMeta`.
     32 Append;

@@ -270,6 +270,30 @@ impl PlaceMeta {
     }
 }
 
+/// Meta part of a PlacePartial frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+pub struct PartialMeta {
+    /// See [`PlaceMeta`].
+    pub source_epoch: U32, // 0
+    /// The low 16 bits are the pages whose data comes from the layers below.
+    pub absent: U32, // 4
+}
+
+impl PartialMeta {
+    pub const SIZE: usize = 8;
+
+    pub fn encode(&self) -> [u8; Self::SIZE] {
+        zerocopy::transmute!(*self)
+    }
+
+    /// # Errors
+    /// 308 `FrameInvalid`.
+    pub fn decode(bytes: &[u8]) -> Result<Self, MetaError> {
+        read(bytes)
+    }
+}
+
 /// One entry of the list in `Compare`: a block, and the digest of its unit versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]

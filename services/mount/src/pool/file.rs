@@ -7,9 +7,7 @@
 //!
 //! Rare steps of reads and writes are boxed, because a future is as large as its largest step.
 //!
-//! Invariants
-//! - The known size is one that the gateway has, too. So no request within it is refused.
-//! - No change reaches the volume before the cluster has admitted its process, on that connection.
+//! Invariant: no change reaches the volume before the cluster has admitted its process, on that connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,7 +18,8 @@ use tokio::sync::{Mutex, RwLock};
 use xsan_client::overlay::HEAD_BYTES;
 use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Payload};
 use xsan_common::net::reconnect::Reconnecting;
-use xsan_protocol::proto::{FileLock, FileResize, FileUse};
+use xsan_protocol::error::Code;
+use xsan_protocol::proto::{FileLock, FileUse, LockAction};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::calls::{Errno, WAIT_MAX};
@@ -32,6 +31,7 @@ use crate::signals::{self, Signals};
 mod header;
 mod holes;
 mod seek;
+mod size;
 mod zeroes;
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
@@ -39,13 +39,11 @@ const PAGE: u64 = PAGE_SIZE as u64;
 /// libvirt's `VIR_STORAGE_MAX_HEADER`.
 const PROBE_BYTES: u32 = 0x8200;
 /// Longest range that is zeroed at once.
-const RANGE_MAX: u64 = 1 << 30;
+const RANGE_MAX: u64 = 1 << 31;
 /// How long a request waits while another owner has the volume.
 const OWNER_WAIT: Duration = Duration::from_secs(20);
 /// Wait before the next attempt.
 const RETRY: Duration = Duration::from_millis(50);
-/// After this time, every gateway knows a new size.
-const SIZE_WAIT: Duration = Duration::from_secs(2);
 
 pub struct File {
     volume: Arc<SharedVolume>,
@@ -72,11 +70,12 @@ struct SharedVolume {
     socket: PathBuf,
     names: Names,
     disk: Reconnecting<Disk>,
+    /// The known size: see `size`.
     size_bytes: AtomicU64,
     /// Shared by all requests. A shrink takes it alone, because it needs the volume closed. Taken before `change`.
     requests: RwLock<()>,
     /// Held while the size changes, or a part of a sector.
-    change: Mutex<()>,
+    change: Mutex<size::Growth>,
     locks: Locks,
     holds: Holds,
     holes: std::sync::Mutex<holes::Holes>,
@@ -112,20 +111,18 @@ impl File {
             searching,
             backing,
         };
-        Self {
-            volume: Arc::new(volume),
-            holder: Arc::default(),
-            opener: None,
-            is_guest: false,
-            admitted: Mutex::default(),
-        }
+        Self::of(Arc::new(volume), Arc::default())
+    }
+
+    fn of(volume: Arc<SharedVolume>, holder: Arc<Holder>) -> Self {
+        Self { volume, holder, opener: None, is_guest: false, admitted: Mutex::default() }
     }
 
     /// Opens the same volume again.
     pub fn open_again(&self, handle: Option<u64>, opener: Option<u32>, is_guest: bool) -> Self {
         *self.holes() = holes::Holes::default();
         let holder = Arc::new(Holder { handle, ..Holder::default() });
-        Self { volume: Arc::clone(&self.volume), holder, opener, is_guest, admitted: Mutex::default() }
+        Self { opener, is_guest, ..Self::of(Arc::clone(&self.volume), holder) }
     }
 
     /// See [`Locks::restore`].
@@ -148,6 +145,10 @@ impl File {
         request: LockRequest,
         waiting: Option<Signals>,
     ) -> Result<Option<FileLock>, Errno> {
+        if request.action == LockAction::Unlock && self.opener.is_some() {
+            // The next owner may append on another host.
+            self.settle().await?;
+        }
         let refusing = self.volume.locks.change(&self.holder, request, waiting).await?;
         if let Some(handle) = self.holder.handle.filter(|_| refusing.is_none()) {
             self.volume.holds.on_locked(handle, request);
@@ -157,9 +158,13 @@ impl File {
         Ok(refusing)
     }
 
-    /// Ends the locks of a process that closes the file.
-    pub async fn end_process(&self, owner: u64) {
+    /// A process closes the file. The next owner of its locks must find the exact length.
+    pub async fn end_process(&self, owner: u64) -> Result<(), Errno> {
+        // A child closes the files of its parent before it runs a program, and must not wait for the cluster then.
+        let is_writer = self.opener.is_some_and(|opener| !signals::is_of_another_process(opener));
+        let settled = if is_writer { self.settle().await } else { Ok(()) };
         self.volume.locks.end_process(owner).await;
+        settled
     }
 
     /// Notes that the kernel has closed this file.
@@ -189,8 +194,8 @@ impl File {
     /// Opens the volume before its first request. That request reports any error.
     pub async fn open_early(&self) {
         let _request = self.volume.requests.read().await;
-        if let Ok((_, disk)) = self.disk().await {
-            self.volume.size_bytes.fetch_max(disk.size_bytes, Ordering::Relaxed);
+        if self.disk().await.is_ok() {
+            let _ = self.size_for(1).await;
         }
     }
 
@@ -280,7 +285,13 @@ impl File {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
+            // Without descriptors a new file fails, and a file that has worked waits for one.
+            let patience = if self.volume.disk.has_opened().await { WAIT_MAX } else { Duration::ZERO };
             let (errno, since, wait) = match &error {
+                DiskError::Refused(_) if error.code() == Code::HostShort => (libc::ENFILE, started, patience),
+                DiskError::Connection(cause) if cause.raw_os_error() == Some(libc::EMFILE) => {
+                    (libc::ENFILE, started, patience)
+                }
                 // The volume exists, so a gateway that does not know it has just started, or has no quorum.
                 DiskError::Connection(_) | DiskError::NotFound(_) => (libc::EIO, started, WAIT_MAX),
                 DiskError::Refused(_) if error.code().is_loss() => (libc::EIO, started, Duration::ZERO),
@@ -304,60 +315,21 @@ impl File {
         }
     }
 
-    /// Returns the size. Another host may have changed it, if `end` seems to be behind it.
-    async fn size_for(&self, end: u64) -> Result<u64, Errno> {
-        let known = self.volume.size_bytes.load(Ordering::Relaxed);
-        if end <= known {
-            return Ok(known);
-        }
-        let _alone = self.volume.change.lock().await;
-        Box::pin(self.present_size()).await
-    }
-
-    /// Returns the present size, once the gateway has it, too. The caller holds `change`.
-    async fn present_size(&self) -> Result<u64, Errno> {
-        let present = self.volume.names.of_open_file(self.volume.ino).await?.size_bytes;
-        if present > self.volume.size_bytes.load(Ordering::Relaxed) {
-            self.await_size(present).await?;
-        }
-        self.volume.size_bytes.store(present, Ordering::Relaxed);
-        Ok(present)
-    }
-
-    /// Waits until the gateway knows a new size.
-    async fn await_size(&self, size_bytes: u64) -> Result<(), Errno> {
-        let (started, last) = (Instant::now(), size_bytes - SECTOR);
-        let is_known = || {
-            self.repeat(|disk| async move {
-                if disk.size_bytes >= size_bytes {
-                    return Ok(true);
-                }
-                match disk.extents(last, SECTOR_SIZE).await {
-                    Err(DiskError::Request(_)) => Ok(false),
-                    Err(error) if error.code().is_loss() => Ok(true),
-                    answer => answer.map(|_| true),
-                }
-            })
-        };
-        while !is_known().await? {
-            if started.elapsed() > SIZE_WAIT {
-                return Err(libc::EIO);
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-        Ok(())
-    }
-
     pub async fn read(&self, offset: u64, length: u32) -> Result<Payload, Errno> {
         let _request = self.volume.requests.read().await;
-        let end = offset + u64::from(length);
-        let end = end.min(self.size_for(end).await?);
-        if offset >= end {
-            return Ok(Vec::new().into());
-        }
-        let from = offset - offset % SECTOR;
-        let whole = (whole_sectors(end) - from) as u32;
-        let data = self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await?;
+        let (from, mut end) = (offset - offset % SECTOR, offset + u64::from(length));
+        end = end.min(self.size_for(end).await?);
+        let data = loop {
+            if offset >= end {
+                return Ok(Vec::new().into());
+            }
+            let whole = (whole_sectors(end) - from) as u32;
+            match self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await {
+                // The file may have settled on another host.
+                Err(libc::EINVAL) => end = Box::pin(self.size_below(end)).await?,
+                data => break data?,
+            }
+        };
         if offset == 0 {
             Box::pin(self.on_header_read(&data)).await?;
         }
@@ -366,14 +338,31 @@ impl File {
     }
 
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {
+        let mut before = None;
+        let written = self.extend_and_write(offset, data, &mut before).await;
+        // A program that resumes at the end of the file would leave zeroes in it. A guest repeats its write.
+        if let (Err(libc::ENOSPC), Some(before), false) = (written, before, self.is_guest) {
+            // Earlier pieces of the same call end at `offset`. The log has the reason if the file stays longer.
+            let _ = Box::pin(self.shrink(before.max(offset))).await;
+        }
+        written
+    }
+
+    /// `before` gets the earlier length if the file has grown.
+    async fn extend_and_write(
+        &self,
+        offset: u64,
+        data: &[u8],
+        before: &mut Option<u64>,
+    ) -> Result<(), Errno> {
         let _request = self.volume.requests.read().await;
         let end = offset + data.len() as u64;
         if data.is_empty() {
             return Ok(());
         }
         self.admit(None).await?;
-        if end > self.size_for(end).await? {
-            Box::pin(self.grow(end, FileResize::Grow)).await?;
+        if end > self.known_size() {
+            *before = Box::pin(self.extend(end)).await?;
         }
         if offset.is_multiple_of(SECTOR) && end.is_multiple_of(SECTOR) {
             self.write_sectors(offset, data).await?;
@@ -416,57 +405,6 @@ impl File {
                 }
                 at += bytes.len() as u64;
             }
-        }
-        Ok(())
-    }
-
-    /// Makes the file at least this large, for data that will follow.
-    pub async fn allocate(&self, size_bytes: u64) -> Result<(), Errno> {
-        let _request = self.volume.requests.read().await;
-        self.grow(size_bytes, FileResize::Grow).await
-    }
-
-    /// Makes the file at least this large.
-    async fn grow(&self, size_bytes: u64, kind: FileResize) -> Result<(), Errno> {
-        let _alone = self.volume.change.lock().await;
-        let wanted = whole_sectors(size_bytes);
-        if wanted > self.present_size().await? {
-            if kind == FileResize::Grow {
-                self.admit(None).await?;
-            }
-            self.volume.names.resize(self.volume.ino, wanted, kind, 0).await?;
-            self.present_size().await?;
-        }
-        Ok(())
-    }
-
-    /// Gives the file a new size. Its old end reads as zeroes if it grows again.
-    pub async fn truncate(&self, size_bytes: u64) -> Result<(), Errno> {
-        if size_bytes < self.volume.names.of_open_file(self.volume.ino).await?.size_bytes {
-            return self.shrink(size_bytes).await;
-        }
-        let _request = self.volume.requests.read().await;
-        self.grow(size_bytes, FileResize::Enlarge).await
-    }
-
-    async fn shrink(&self, size_bytes: u64) -> Result<(), Errno> {
-        // A guest or another host may use the file. Its content must not be erased before the new size is refused.
-        let run = self.ask_to(FileUse::Shrink).await?;
-        let _no_requests = self.volume.requests.write().await;
-        let _alone = self.volume.change.lock().await;
-        self.close().await;
-        self.volume.names.wait_closed(self.volume.ino).await?;
-        let present = self.present_size().await?;
-        if size_bytes < present {
-            self.erase(size_bytes, present).await?;
-        }
-        self.close().await;
-        // The next request asks for the size, even if the answer to the resize is lost.
-        self.volume.size_bytes.store(0, Ordering::Relaxed);
-        *self.holes() = holes::Holes::default();
-        let wanted = whole_sectors(size_bytes);
-        if wanted < present {
-            self.volume.names.resize(self.volume.ino, wanted, FileResize::Shrink, run).await?;
         }
         Ok(())
     }

@@ -249,6 +249,8 @@ impl Filesystem for LibvirtPools {
         self.spawn(request, async move {
             if let Some((file, is_last)) = closed {
                 if is_last {
+                    // Asynchronous writes may have ended after the close. The kernel takes no error here.
+                    let _ = file.settle().await;
                     file.close().await;
                 }
                 file.end_locks().await;
@@ -257,14 +259,15 @@ impl Filesystem for LibvirtPools {
         });
     }
 
-    /// A process closes the file. Nothing waits here for the end of a file, except for the locks of the process.
+    /// A process closes the file. Only its length and the locks of the process are brought up to date.
     fn flush(&self, request: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let file = self.handles.find(handle);
         self.spawn(request, async move {
-            if let Some(file) = file {
-                file.end_process(owner.0).await;
+            let Some(file) = file else { return reply.ok() };
+            match file.end_process(owner.0).await {
+                Ok(()) => reply.ok(),
+                Err(number) => reply.error(error(number)),
             }
-            reply.ok();
         });
     }
 

@@ -78,6 +78,7 @@ impl Handles {
             }
             handles.insert(handle, ino);
         }
+        handles.open().files.values().for_each(|file| file.resume_growth());
         for (number, owner) in handles.lock_owners.select(|_| true) {
             match owner.handle.and_then(|handle| handles.find(FileHandle(handle))) {
                 Some(file) => file.restore_locks(number, &owner),

@@ -8,13 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fuser::{FileAttr, FileType, INodeNo};
+use serde::{Deserialize, Serialize};
 use tokio::sync::RwLock;
 use xsan_client::{CLOSE_WAIT, ClientError, ControlClient, once_closed};
 use xsan_common::net::sockets::kvm_group;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{
-    Access, CreateVolumeRequest, FileResize, FileUse, ListPoolReply, ResizeFileRequest, ResizeVolumeRequest,
-    TaskKind, UseFileRequest, Volume,
+    Access, Ahead, CreateVolumeRequest, FileResize, FileUse, ListPoolReply, ListPoolRequest,
+    ResizeFileRequest, ResizeVolumeRequest, TaskKind, UseFileRequest, Volume,
 };
 use xsan_protocol::units::SECTOR_SIZE;
 
@@ -51,10 +52,19 @@ struct Known {
     owners: Table<Owner>,
     /// The user and group of swtpm, by the file of its TPM. They differ between hosts, and libvirt sets them at each start.
     tpm_owners: Table<(u32, u32)>,
+    /// The last growth ahead of each file. It stays after its end, because an older answer may still name it.
+    lengths: Table<Length>,
     /// Excludes changes of owners while one of `owners` moves to the cluster.
     publishing: RwLock<()>,
     /// The name of this host's node.
     node: String,
+}
+
+/// The length of a file while its volume is ahead with this token.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Length {
+    pub token: u64,
+    pub bytes: u64,
 }
 
 /// A file or a libvirt pool that was found.
@@ -84,8 +94,8 @@ pub fn whole_sectors(size_bytes: u64) -> u64 {
 impl Names {
     pub fn load(client: ControlClient, node: String, records: &Records) -> Result<Self, RecordsError> {
         let (names, owners) = (records.table("names")?, records.table("owners")?);
-        let tpm_owners = records.table("tpm-owners")?;
-        let known = Known { names, owners, tpm_owners, publishing: RwLock::default(), node };
+        let (tpm_owners, lengths) = (records.table("tpm-owners")?, records.table("lengths")?);
+        let known = Known { names, owners, tpm_owners, lengths, publishing: RwLock::default(), node };
         Ok(Self { client, known: Arc::new(known), group: kvm_group().unwrap_or(0) })
     }
 
@@ -121,6 +131,7 @@ impl Names {
             if self.known.names.remove_if(ino, |known| *known == name) {
                 self.known.owners.remove(ino);
                 self.known.tpm_owners.remove(ino);
+                self.known.lengths.remove(ino);
             }
         }
     }
@@ -128,9 +139,13 @@ impl Names {
     fn attributes(&self, ino: u64, volume: &Volume, is_directory: bool, reply: &ListPoolReply) -> FileAttr {
         let owner = self.owner(ino, is_directory, reply);
         let created = UNIX_EPOCH + Duration::from_millis(volume.created_unix_ms);
+        let exact = reply.ahead.get(&volume.id).and_then(|ahead| {
+            let own = self.recorded_length(ino).filter(|own| own.token == ahead.token)?;
+            Some(own.bytes.max(ahead.least_bytes))
+        });
         FileAttr {
             ino: INodeNo(ino),
-            size: if is_directory { 0 } else { volume.size_bytes },
+            size: if is_directory { 0 } else { exact.unwrap_or(volume.size_bytes) },
             blocks: if is_directory { 0 } else { space::sectors(volume, reply) },
             atime: created,
             mtime: created,
@@ -209,11 +224,29 @@ impl Names {
 
     /// Returns the volume of an open file. Waits while the node's control process does not answer.
     pub async fn of_open_file(&self, ino: u64) -> Result<Volume, Errno> {
+        Ok(self.find_open(ino).await?.0)
+    }
+
+    /// Returns the size of an open file's volume, and whether that is ahead of the file.
+    pub async fn size_of(&self, ino: u64) -> Result<(u64, Option<Ahead>), Errno> {
+        self.find_open(ino).await.map(|(volume, ahead)| (volume.size_bytes, ahead))
+    }
+
+    async fn find_open(&self, ino: u64) -> Result<(Volume, Option<Ahead>), Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
         let (pool, file) = name.split_once('/').ok_or(libc::EISDIR)?;
-        let found = for_content(&name, || self.client.find_file(pool, file)).await?;
-        let is_same = |volume: &Volume| FILE + u64::from(volume.id) == ino;
-        found.filter(is_same).ok_or(libc::ESTALE)
+        let request = || ListPoolRequest { pool: pool.to_owned(), file: file.to_owned(), skips_space: true };
+        let mut reply = for_content(&name, || self.client.ask_pool(request())).await?;
+        let volume = reply.files.pop().filter(|volume| file_of(volume.id) == ino).ok_or(libc::ESTALE)?;
+        Ok((volume, reply.ahead.remove(&volume_of(ino))))
+    }
+
+    pub fn record_length(&self, ino: u64, length: Length) {
+        self.known.lengths.insert(ino, length);
+    }
+
+    pub fn recorded_length(&self, ino: u64) -> Option<Length> {
+        self.known.lengths.get(ino)
     }
 
     /// Whether an import or a restore has the file, or has left it incomplete.
@@ -352,23 +385,23 @@ impl Names {
     }
 
     /// Records the path that the header of an open file has for its backing file. Empty: it has none.
-    pub async fn note_backing_file(&self, ino: u64, path: &str) -> Result<(), Errno> {
+    ///
+    /// Returns whether the cluster keeps such records yet.
+    pub async fn note_backing_file(&self, ino: u64, path: &str) -> Result<bool, Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
         let note = async || if_supported(self.client.note_backing_file(&name, path).await);
-        for_content(&name, &note).await.map(drop)
+        Ok(for_content(&name, &note).await?.is_some())
     }
 
     /// Changes the size of an open file's volume. To shrink it, the caller has removed the data behind the new end.
-    ///
-    /// `run`: the result of `use_file`, for a shrink.
-    pub async fn resize(&self, ino: u64, size_bytes: u64, kind: FileResize, run: u64) -> Result<(), Errno> {
+    pub async fn resize(&self, ino: u64, request: ResizeFileRequest) -> Result<(), Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
+        let request = ResizeFileRequest { volume: volume_of(ino), ..request };
         let resize = async || {
-            let request = ResizeFileRequest { volume: volume_of(ino), size_bytes, kind: kind.into(), run };
             if if_supported(once_closed(|| self.client.resize_file(request)).await)?.is_some() {
                 return Ok(());
             }
-            let allow_shrink = kind == FileResize::Shrink;
+            let (size_bytes, allow_shrink) = (request.size_bytes, request.kind() == FileResize::Shrink);
             let request = ResizeVolumeRequest { name: name.clone(), size_bytes, allow_shrink };
             match once_closed(|| self.client.resize_volume(request.clone())).await {
                 // Another host has made the file larger meanwhile.

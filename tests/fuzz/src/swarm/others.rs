@@ -187,8 +187,16 @@ fn of_file(own: &mut History) -> Option<Command> {
     let (volume, lineage) = (one.id.0, one.lineage.0);
     Some(match own.below(11) {
         0 => {
-            let (size_bytes, kind) = (u64::from(own.below(4)) << 28, own.below(3) as i32);
-            Command::ResizeFile(proto::ResizeFileRequest { volume, size_bytes, kind, run: 0 })
+            let (size_bytes, kind) = (u64::from(own.below(4)) << 28, own.below(4) as i32);
+            let (token, ahead_bytes) = (own.below(3).into(), u64::from(own.below(3)) << 20);
+            Command::ResizeFile(proto::ResizeFileRequest {
+                volume,
+                size_bytes,
+                kind,
+                run: 0,
+                token,
+                ahead_bytes,
+            })
         }
         1 => {
             let owner = Some(proto::FileOwner { uid: own.below(3), gid: 0, mode: 0o600 });

@@ -25,7 +25,9 @@ use xsan_protocol::ids::{Epoch, GroupId, Seq, Version};
 use xsan_protocol::units::{PAGE_SIZE, PageRange};
 use xsan_protocol::wire::fragments::FragmentPart;
 use xsan_protocol::wire::header::{self, HEADER_SIZE, Header, Opcode, flags};
-use xsan_protocol::wire::replication::{AppendMeta, EntryKind, FetchMeta, PeerInfo, PlaceMeta, PushMeta};
+use xsan_protocol::wire::replication::{
+    AppendMeta, EntryKind, FetchMeta, PartialMeta, PeerInfo, PlaceMeta, PushMeta,
+};
 
 use super::wire::{VERSION, digests, hello, key, seal_header, units, versions};
 use crate::measure::Bound;
@@ -122,6 +124,10 @@ fn frames() -> Vec<Frame> {
                 Opcode::PutFragment => with_pages(meta(Meta::Fragment(part)), 4),
                 Opcode::GetFragments | Opcode::DropFragments => with_list(frame, &part.encode()),
                 Opcode::FragmentsReply => with_pages(frame, 4),
+                Opcode::PlacePartial => with_pages(
+                    meta(Meta::Partial(PartialMeta { source_epoch: 3.into(), absent: 0xfff0.into() })),
+                    16,
+                ),
                 Opcode::Place => with_pages(meta(Meta::Place(PlaceMeta { source_epoch: Epoch(3) })), 16),
                 Opcode::Write | Opcode::ReadReply | Opcode::FetchPagesReply | Opcode::Repair => {
                     with_pages(frame, 1)

@@ -1,4 +1,4 @@
-//! Device faults: slow devices, failed devices and damaged data.
+//! Device faults: slow devices, hanging devices, failed devices and damaged data.
 //!
 //! A run damages the data of one host at most. Such a run has no power loss and no failing device.
 
@@ -6,12 +6,21 @@ use xsan_dataplane::io::DeviceRole;
 use xsan_dataplane::store::StoreView;
 use xsan_formats::units::{PAGE_SIZE, PAGES_PER_UNIT};
 
-use crate::plan::{MS, SECOND};
+use crate::plan::{HANGING_SEEDS, MS, SECOND};
 use crate::workload::key;
 use crate::world::World;
 
 impl World {
     pub fn fault_slow(&mut self, host: usize, _: usize) {
+        if HANGING_SEEDS.contains(&self.plan.seed) {
+            let (time, only_reads) = (SECOND + self.random.below(4 * SECOND), self.random.one_in(3));
+            self.log(|| {
+                format!("host {host}: the device hangs for {} ms; only reads: {only_reads}", time / MS)
+            });
+            self.count("device hangs");
+            (self.hosts[host].hangs_until, self.hosts[host].hangs_only_reads) = (self.now + time, only_reads);
+            return;
+        }
         let time = self.random.below(2 * SECOND);
         self.log(|| format!("host {host}: the device is slow for {} ms", time / MS));
         self.count("device slow");

@@ -15,7 +15,7 @@ fn state(status: &NodeStatus) -> String {
     if status.maintenance {
         text += ", maintenance";
     }
-    for word in ["failed", "full"] {
+    for word in ["failed", "hanging", "full"] {
         if status.stores.iter().any(|store| store_state(store) == word) {
             text += &format!(", store {word}");
         }
@@ -145,6 +145,7 @@ pub fn node(status: &NodeStatus, is_secure: bool) -> String {
 pub fn store_state(store: &StoreStatus) -> &'static str {
     match fill_check(xsan_protocol::devices::fill_percent(store), 100) {
         _ if store.failed => "failed",
+        _ if !store.hanging_device.is_empty() => "hanging",
         _ if store.leaving => "leaving",
         Some(Check::StoreFull) => "full",
         _ if store.checksum_errors > 0 => "errors",

@@ -458,6 +458,23 @@ fn an_upgrade_that_can_be_finished_is_reported() {
 }
 
 #[test]
+fn a_hanging_device_and_refused_clients_are_named() {
+    let mut answers = answers(3, &[]);
+    let mut change = |node, change: fn(&mut proto::DataStatus)| {
+        change(answers.get_mut(&NodeId(node)).expect("the node answers").status.data.as_mut().expect("data"));
+    };
+    change(1, |data| data.stores[0].hanging_device = "/dev/sdb".into());
+    change(2, |data| data.set_client_refusal(proto::ClientRefusal::TooMany));
+    change(3, |data| data.set_client_refusal(proto::ClientRefusal::NoDescriptors));
+    let expected = [
+        ("DEVICE_HANGS", "device /dev/sdb of node n1"),
+        ("CONNECTIONS_FULL", "node n2"),
+        ("DESCRIPTORS_FULL", "node n3"),
+    ];
+    assert_eq!(found(&state(3, 3), answers), pairs(&expected));
+}
+
+#[test]
 fn a_node_with_unlocked_buffers_is_named() {
     let mut answers = answers(3, &[]);
     let data = answers.get_mut(&NodeId(2)).expect("the node answers").status.data.as_mut().expect("data");

@@ -48,7 +48,13 @@ fn any_hold_refuses_delete_rollback_shrink_and_rename() {
     state.apply(&Command::EndSnapshot(EndSnapshot { request: 7, taken: true }));
     let shrink = |run| {
         let kind = proto::FileResize::Shrink as i32;
-        Command::ResizeFile(proto::ResizeFileRequest { volume: VM.0, size_bytes: 4096, kind, run })
+        Command::ResizeFile(proto::ResizeFileRequest {
+            volume: VM.0,
+            size_bytes: 4096,
+            kind,
+            run,
+            ..Default::default()
+        })
     };
     let changes = [
         Command::RollBack(RollBack { snapshot: 2 }),

@@ -199,6 +199,7 @@ impl ClusterState {
         for item in &transfer.content().items {
             for id in edit.mirror.member(item.member).into_iter().flat_map(volumes_of) {
                 self.map.volumes[&id].size_bytes = item.size_bytes;
+                self.volumes.set_ahead(id, None, edit.touched);
                 edit.touched.volumes.insert(id);
             }
         }

@@ -96,7 +96,8 @@ fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
     assert!(overlays(&state).is_empty(), "an earlier level has no such record");
     state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
     apply(&mut state, set("pool/base")).unwrap();
-    let new = NewSnapshots { snapshots: vec![(top, "s".into())], created_unix_ms: 1, request: 7, content_id: 0 };
+    let new =
+        NewSnapshots { snapshots: vec![(top, "s".into())], created_unix_ms: 1, request: 7, content_id: 0 };
     apply(&mut state, Command::BeginSnapshot(new.into())).unwrap();
     apply(&mut state, Command::EndSnapshot(EndSnapshot { request: 7, taken: true })).unwrap();
     assert_eq!(overlays(&state), ["pool/top"]);
@@ -111,4 +112,32 @@ fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
     let volume = state.map.volume_named("pool/clone").unwrap().id.0;
     apply(&mut state, Command::DeleteVolume(DeleteVolume { volume })).unwrap();
     assert_eq!(overlays(&state), ["pool/top"]);
+}
+
+#[test]
+fn only_the_writer_that_is_ahead_takes_the_rest_back() {
+    const MIB: u64 = 1 << 20;
+    let (mut state, parent) = cluster();
+    state.map.volumes[&parent].size_bytes = 100 * MIB;
+    let file = create(&mut state, "pool/file", 0).unwrap();
+    let resize = |state: &mut ClusterState, kind: FileResize, mib: u64, token| {
+        let (volume, size_bytes, kind) = (file.0, mib * MIB, kind.into());
+        let request =
+            proto::ResizeFileRequest { volume, size_bytes, kind, run: 0, token, ahead_bytes: 4 * MIB };
+        apply(state, Command::ResizeFile(request)).unwrap();
+        (state.map.volumes[&file].size_bytes / MIB, state.volumes.ahead(file).is_some())
+    };
+    assert_eq!(resize(&mut state, FileResize::Grow, 1, 7), (1, false), "an earlier level is never ahead");
+    state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
+    state.volumes.edit(file).ends_clean = true;
+    assert_eq!(resize(&mut state, FileResize::Grow, 2, 7), (6, true));
+    assert_eq!(resize(&mut state, FileResize::Settle, 3, 8), (6, true));
+    assert_eq!(resize(&mut state, FileResize::Settle, 3, 7), (3, false));
+    assert!(state.volumes.has_grown(file), "guests keep the size of their disk");
+    assert_eq!(resize(&mut state, FileResize::Grow, 4, 9), (8, true));
+    assert_eq!(resize(&mut state, FileResize::Settle, 3, 7), (8, true), "a late copy of the request");
+    assert_eq!(resize(&mut state, FileResize::Grow, 6, 0), (8, false), "another host writes");
+    assert_eq!(resize(&mut state, FileResize::Settle, 5, 9), (8, false));
+    assert_eq!(resize(&mut state, FileResize::Grow, 92, 5), (93, true), "most of the pool stays free");
+    assert_eq!(resize(&mut state, FileResize::Grow, 100, 5), (100, false));
 }

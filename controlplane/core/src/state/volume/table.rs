@@ -7,7 +7,7 @@
 use imbl::{OrdMap, OrdSet};
 use xsan_formats::ids::{NodeId, VolumeId};
 use xsan_formats::map::{ClusterMap, MoveStage};
-use xsan_formats::proto::{EarlierPolicy, FileOwner, LimitsChange, VolumeRecord};
+use xsan_formats::proto::{Ahead, EarlierPolicy, FileOwner, LimitsChange, VolumeRecord};
 
 use crate::state::Touched;
 use crate::state::image::Key;
@@ -38,6 +38,7 @@ pub(in crate::state) struct VolumePrivate {
     pub overcommit_percent: Option<u32>,
     /// The last change of the size was a write behind the end.
     pub has_grown: bool,
+    pub ahead: Option<Ahead>,
     /// The volume surely has no data behind its end. Earlier releases left data there when it shrank.
     pub ends_clean: bool,
     /// No client has ever opened the volume, and it is no clone. So it has no data.
@@ -93,6 +94,11 @@ impl Properties {
     /// Whether the last change of a file's size was a write behind its end. That is no order to resize a disk.
     pub fn has_grown(&self, id: VolumeId) -> bool {
         self.get(id).has_grown
+    }
+
+    /// `None`: the file is as long as its volume.
+    pub fn ahead(&self, id: VolumeId) -> Option<Ahead> {
+        self.get(id).ahead
     }
 
     /// Owner and permissions of a file, or of the directory of a parent's pool. `None`: they were never changed.
@@ -197,6 +203,13 @@ impl Properties {
         }
     }
 
+    pub(in crate::state) fn set_ahead(&mut self, id: VolumeId, ahead: Option<Ahead>, touched: &mut Touched) {
+        if self.ahead(id) != ahead {
+            self.edit(id).ahead = ahead;
+            touched.volumes.insert(id);
+        }
+    }
+
     pub(in crate::state) fn set_owner(
         &mut self,
         id: VolumeId,
@@ -242,6 +255,7 @@ impl Properties {
             owner: own.owner,
             overcommit_percent: own.overcommit_percent,
             has_grown: own.has_grown,
+            ahead: own.ahead,
             ends_clean: own.ends_clean,
             is_unopened: own.is_unopened,
             local_node: own.local_node.map_or(0, |node| node.0),
@@ -268,6 +282,7 @@ impl Properties {
             owner: record.owner,
             overcommit_percent: record.overcommit_percent,
             has_grown: record.has_grown,
+            ahead: record.ahead,
             ends_clean: record.ends_clean,
             is_unopened: record.is_unopened,
             local_node: (record.local_node != 0).then_some(NodeId(record.local_node)),
@@ -291,7 +306,14 @@ impl Properties {
         rule("volumes are found by their requests", self.by_request == requests.collect())?;
         let overlays = self.backing_files.iter().map(|(id, file)| (file.clone(), *id));
         rule("overlays are found by their backing files", self.by_backing_file == overlays.collect())?;
-        rule("only volumes have backing files", self.backing_files.keys().all(|id| map.volumes.get(id).is_some()))?;
+        let covers = |(id, own): (&VolumeId, &VolumePrivate)| {
+            own.ahead.zip(map.volumes.get(id)).is_none_or(|(ahead, one)| ahead.least_bytes <= one.size_bytes)
+        };
+        rule("a volume is never behind its file", self.records.iter().all(covers))?;
+        rule(
+            "only volumes have backing files",
+            self.backing_files.keys().all(|id| map.volumes.get(id).is_some()),
+        )?;
         let is_moving = |id| {
             let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));
             one.is_some_and(|one| one.stage != MoveStage::Done)

@@ -2,8 +2,6 @@
 //!
 //! Invariant: a change of the header is answered only after its report. A repeated request reports it again.
 
-use std::sync::atomic::Ordering;
-
 use xsan_client::overlay::{HEAD_BYTES, any_backing_of, may_be_image};
 
 use super::{Errno, File};
@@ -20,8 +18,7 @@ impl File {
         let Some(path) = any_backing_of(start).filter(|_| self.may_be_image()) else { return Ok(()) };
         let mut reported = self.volume.backing.lock().await;
         if reported.is_none() {
-            self.volume.names.note_backing_file(self.volume.ino, &path).await?;
-            *reported = Some(path);
+            *reported = self.volume.names.note_backing_file(self.volume.ino, &path).await?.then_some(path);
         }
         Ok(())
     }
@@ -32,12 +29,11 @@ impl File {
             return Ok(());
         }
         let mut reported = self.volume.backing.lock().await;
-        let bytes = self.volume.size_bytes.load(Ordering::Relaxed).min(HEAD_BYTES) as u32;
+        let bytes = self.known_size().min(HEAD_BYTES) as u32;
         let head = self.repeat(|disk| async move { disk.read(0, bytes).await }).await?;
         let path = any_backing_of(&head).unwrap_or_default();
         if reported.as_ref() != Some(&path) {
-            self.volume.names.note_backing_file(self.volume.ino, &path).await?;
-            *reported = Some(path);
+            *reported = self.volume.names.note_backing_file(self.volume.ino, &path).await?.then_some(path);
         }
         Ok(())
     }
