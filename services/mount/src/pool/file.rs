@@ -147,7 +147,7 @@ impl File {
     ) -> Result<Option<FileLock>, Errno> {
         if request.action == LockAction::Unlock && self.opener.is_some() {
             // The next owner may append on another host.
-            self.settle().await?;
+            self.settle_soon().await;
         }
         let refusing = self.volume.locks.change(&self.holder, request, waiting).await?;
         if let Some(handle) = self.holder.handle.filter(|_| refusing.is_none()) {
@@ -159,12 +159,12 @@ impl File {
     }
 
     /// A process closes the file. The next owner of its locks must find the exact length.
-    pub async fn end_process(&self, owner: u64) -> Result<(), Errno> {
+    pub async fn end_process(&self, owner: u64) {
         // A child closes the files of its parent before it runs a program, and must not wait for the cluster then.
-        let is_writer = self.opener.is_some_and(|opener| !signals::is_of_another_process(opener));
-        let settled = if is_writer { self.settle().await } else { Ok(()) };
+        if self.opener.is_some_and(|opener| !signals::is_of_another_process(opener)) {
+            self.settle_soon().await;
+        }
         self.volume.locks.end_process(owner).await;
-        settled
     }
 
     /// Notes that the kernel has closed this file.

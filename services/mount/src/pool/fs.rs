@@ -249,8 +249,8 @@ impl Filesystem for LibvirtPools {
         self.spawn(request, async move {
             if let Some((file, is_last)) = closed {
                 if is_last {
-                    // Asynchronous writes may have ended after the close. The kernel takes no error here.
-                    let _ = file.settle().await;
+                    // Asynchronous writes may have ended after the close.
+                    file.settle_soon().await;
                     file.close().await;
                 }
                 file.end_locks().await;
@@ -263,11 +263,10 @@ impl Filesystem for LibvirtPools {
     fn flush(&self, request: &Request, _: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
         let file = self.handles.find(handle);
         self.spawn(request, async move {
-            let Some(file) = file else { return reply.ok() };
-            match file.end_process(owner.0).await {
-                Ok(()) => reply.ok(),
-                Err(number) => reply.error(error(number)),
+            if let Some(file) = file {
+                file.end_process(owner.0).await;
             }
+            reply.ok();
         });
     }
 

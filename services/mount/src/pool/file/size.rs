@@ -26,6 +26,8 @@ use crate::pool::names::{Length, whole_sectors};
 /// After this time, every gateway knows a new size.
 const SIZE_WAIT: Duration = Duration::from_secs(2);
 const SIZE_RETRY: Duration = Duration::from_millis(1);
+/// Longest wait of a close or an unlock.
+const SETTLE_WAIT: Duration = Duration::from_secs(3);
 /// A file that grows again within this time grows ahead. After a pause of this length, it settles.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
 /// Between these bounds, a volume is ahead by as much as its file has grown without a pause.
@@ -183,8 +185,15 @@ impl File {
         }
     }
 
+    /// Settles for a close or an unlock. Without the cluster that goes on later, because a killed program must end.
+    pub async fn settle_soon(&self) {
+        let file = Self::of(Arc::clone(&self.volume), Arc::default());
+        // The log has the reason of a failure.
+        let _ = tokio::time::timeout(SETTLE_WAIT, tokio::spawn(async move { file.settle().await })).await;
+    }
+
     /// Gives the volume the exact length of the file.
-    pub async fn settle(&self) -> Result<(), Errno> {
+    async fn settle(&self) -> Result<(), Errno> {
         let _request = self.volume.requests.read().await;
         self.settle_now(&mut *self.volume.change.lock().await).await
     }
