@@ -250,7 +250,7 @@ impl Filesystem for LibvirtPools {
             if let Some((file, is_last)) = closed {
                 if is_last {
                     // Asynchronous writes may have ended after the close.
-                    file.settle_soon().await;
+                    file.make_exact_soon().await;
                     file.close().await;
                 }
                 file.end_locks().await;

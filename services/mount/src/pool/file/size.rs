@@ -1,13 +1,13 @@
 //! The length of an open file, and the size of its volume.
 //!
 //! Each new size is a Raft commit. So the volume of a file that keeps growing is made larger than the file.
-//! This host then has the exact length, and gives the rest back at a close, or when the growth pauses: it *settles*.
+//! This host then has the exact length, and gives the rest back at a close, or when the growth pauses: the volume becomes *exact*.
 //! Until then, other hosts and snapshots see a file that ends with zeroes. See `proto::Ahead`.
 //!
 //! Invariants
-//! - The known size is one that the gateway has, too, and that no settling takes back. So no request within it is refused.
+//! - The known size is one that the gateway has, too, and that no end of a growth takes back. So no request within it is refused.
 //! - A length is recorded for the next worker before its write is answered.
-//! - A file does not grow under a token that may have been sent to settle it. That request may still take effect.
+//! - A file does not grow under a token that may have been sent to end the growth. That request may still take effect.
 //! - A writer on another host ends the growth ahead before it writes behind the known size. The volume then keeps its size.
 
 use std::sync::atomic::Ordering;
@@ -27,8 +27,8 @@ use crate::pool::names::{Length, whole_sectors};
 const SIZE_WAIT: Duration = Duration::from_secs(2);
 const SIZE_RETRY: Duration = Duration::from_millis(1);
 /// Longest wait of a close or an unlock.
-const SETTLE_WAIT: Duration = Duration::from_secs(3);
-/// A file that grows again within this time grows ahead. After a pause of this length, it settles.
+const EXACT_WAIT: Duration = Duration::from_secs(3);
+/// A file that grows again within this time grows ahead. After a pause of this length, its volume becomes exact.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
 /// Between these bounds, a volume is ahead by as much as its file has grown without a pause.
 const AHEAD_MIN: u64 = 1 << 20;
@@ -36,7 +36,7 @@ const AHEAD_MAX: u64 = 64 << 20;
 
 #[derive(Default)]
 pub(super) struct Growth {
-    /// When this host last made the file longer, unless the file has settled since.
+    /// When this host last made the file longer, unless its volume has become exact since.
     grown_at: Option<Instant>,
     ahead: Option<Ahead>,
 }
@@ -49,8 +49,8 @@ struct Ahead {
     first_bytes: u64,
     /// The size of the volume, once the gateway has it. Otherwise 0.
     volume_bytes: u64,
-    /// The cluster may have been asked to settle it.
-    is_settling: bool,
+    /// The cluster may have been asked to end it.
+    is_ending: bool,
 }
 
 impl File {
@@ -99,7 +99,7 @@ impl File {
 
     /// Whether the volume is at least this large for the gateway.
     async fn has_gateway_size(&self, size_bytes: u64) -> Result<bool, Errno> {
-        // The size from the handshake is outdated after a settling.
+        // The size from the handshake is outdated once the volume has become exact.
         let is_first = self.known_size() == 0;
         self.repeat(|disk| async move {
             if is_first && disk.size_bytes >= size_bytes {
@@ -129,8 +129,8 @@ impl File {
     /// Makes the file at least this large. Returns its earlier length if it has grown. The caller has been admitted.
     pub(super) async fn extend(&self, end: u64) -> Result<Option<u64>, Errno> {
         let (wanted, mut growth) = (whole_sectors(end), self.volume.change.lock().await);
-        if growth.ahead.is_some_and(|own| own.is_settling) {
-            self.settle_now(&mut growth).await?;
+        if growth.ahead.is_some_and(|own| own.is_ending) {
+            self.make_exact_now(&mut growth).await?;
         }
         let is_short =
             |growth: &Growth| wanted > growth.ahead.map_or(self.known_size(), |own| own.volume_bytes);
@@ -153,7 +153,7 @@ impl File {
     /// Enlarges the volume. The cluster decides whether it gets ahead of the file.
     async fn grow(&self, wanted: u64, growth: &mut Growth) -> Result<(), Errno> {
         let (known, is_new) = (self.known_size(), growth.ahead.is_none());
-        // A file without a handle gets no close, at which it would settle.
+        // A file without a handle gets no close, at which its volume would become exact.
         if is_new
             && self.holder.handle.is_some()
             && growth.grown_at.is_some_and(|at| at.elapsed() < GROWTH_PAUSE)
@@ -170,12 +170,12 @@ impl File {
         self.present_size(growth).await.map(drop)
     }
 
-    fn begin_ahead(&self, length: Length, is_settling: bool, growth: &mut Growth) {
-        growth.ahead = Some(Ahead { length, first_bytes: length.bytes, volume_bytes: 0, is_settling });
-        tokio::spawn(settle_after_pause(Arc::downgrade(&self.volume), length.token));
+    fn begin_ahead(&self, length: Length, is_ending: bool, growth: &mut Growth) {
+        growth.ahead = Some(Ahead { length, first_bytes: length.bytes, volume_bytes: 0, is_ending });
+        tokio::spawn(make_exact_after_pause(Arc::downgrade(&self.volume), length.token));
     }
 
-    /// Takes over the growth that the previous worker has recorded, to settle it. No request may have begun.
+    /// Takes over the growth that the previous worker has recorded, to end it. No request may have begun.
     pub fn resume_growth(&self) {
         let mut growth = self.volume.change.try_lock();
         if let (Ok(growth), Some(length)) = (&mut growth, self.volume.names.recorded_length(self.volume.ino))
@@ -185,20 +185,20 @@ impl File {
         }
     }
 
-    /// Settles for a close or an unlock. Without the cluster that goes on later, because a killed program must end.
-    pub async fn settle_soon(&self) {
+    /// Makes the volume exact for a close or an unlock. Without the cluster that goes on later, because a killed program must end.
+    pub async fn make_exact_soon(&self) {
         let file = Self::of(Arc::clone(&self.volume), Arc::default());
         // The log has the reason of a failure.
-        let _ = tokio::time::timeout(SETTLE_WAIT, tokio::spawn(async move { file.settle().await })).await;
+        let _ = tokio::time::timeout(EXACT_WAIT, tokio::spawn(async move { file.make_exact().await })).await;
     }
 
     /// Gives the volume the exact length of the file.
-    async fn settle(&self) -> Result<(), Errno> {
+    async fn make_exact(&self) -> Result<(), Errno> {
         let _request = self.volume.requests.read().await;
-        self.settle_now(&mut *self.volume.change.lock().await).await
+        self.make_exact_now(&mut *self.volume.change.lock().await).await
     }
 
-    async fn settle_now(&self, growth: &mut Growth) -> Result<(), Errno> {
+    async fn make_exact_now(&self, growth: &mut Growth) -> Result<(), Errno> {
         growth.grown_at = None;
         if growth.ahead.is_some() {
             self.present_size(growth).await?;
@@ -206,11 +206,11 @@ impl File {
         let Some(Ahead { length: Length { token, bytes }, volume_bytes, .. }) = growth.ahead else {
             return Ok(());
         };
-        growth.ahead.iter_mut().for_each(|own| own.is_settling = true);
+        growth.ahead.iter_mut().for_each(|own| own.is_ending = true);
         // A client of NBD knows only the size of the volume, and may have written behind the end of the file.
         let is_unused = self.reads_zeroes(bytes, volume_bytes).await?;
-        let settled = if is_unused { bytes } else { volume_bytes };
-        self.resize(settled, FileResize::Settle, ResizeFileRequest { token, ..Default::default() }).await?;
+        let exact = if is_unused { bytes } else { volume_bytes };
+        self.resize(exact, FileResize::Exact, ResizeFileRequest { token, ..Default::default() }).await?;
         // A gateway that still had the old size would confirm the next growth too early.
         let started = Instant::now();
         while self.present_size(growth).await? == bytes
@@ -243,7 +243,7 @@ impl File {
 
     /// Gives the file a new size. Its old end reads as zeroes if it grows again.
     pub async fn truncate(&self, size_bytes: u64) -> Result<(), Errno> {
-        self.settle().await?;
+        self.make_exact().await?;
         if size_bytes < self.volume.names.of_open_file(self.volume.ino).await?.size_bytes {
             return self.shrink(size_bytes).await;
         }
@@ -262,7 +262,7 @@ impl File {
         let run = self.ask_to(FileUse::Shrink).await?;
         let _no_requests = self.volume.requests.write().await;
         let mut growth = self.volume.change.lock().await;
-        self.settle_now(&mut growth).await?;
+        self.make_exact_now(&mut growth).await?;
         self.close().await;
         self.volume.names.wait_closed(self.volume.ino).await?;
         let present = self.present_size(&mut growth).await?;
@@ -282,7 +282,7 @@ impl File {
 }
 
 /// Ends with the growth of `token`, or with the last file of the volume.
-async fn settle_after_pause(volume: Weak<SharedVolume>, token: u64) {
+async fn make_exact_after_pause(volume: Weak<SharedVolume>, token: u64) {
     loop {
         tokio::time::sleep(GROWTH_PAUSE / 2).await;
         let Some(file) = volume.upgrade().map(|volume| File::of(volume, Arc::default())) else { return };
@@ -292,7 +292,7 @@ async fn settle_after_pause(volume: Weak<SharedVolume>, token: u64) {
             return;
         } else if growth.grown_at.is_none_or(|at| at.elapsed() >= GROWTH_PAUSE) {
             // The log has the error, and the next round tries again.
-            let _ = file.settle_now(&mut growth).await;
+            let _ = file.make_exact_now(&mut growth).await;
         }
     }
 }
