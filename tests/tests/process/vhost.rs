@@ -143,6 +143,43 @@ fn a_front_end_continues_without_a_negotiation() {
     assert!(guest.read(0, 4096).unwrap() == [7; 4096]);
 }
 
+/// Regression: the guest got I/O errors, and its file systems became read-only.
+#[test]
+fn writes_wait_for_space_also_through_a_migration() {
+    let cluster = Cluster::start_small(1).unwrap();
+    cluster.create_volume("t-vm", "64MiB", 1).unwrap();
+    let mut guest = Guest::connect(&socket(&cluster, "t-vm"), 1).unwrap();
+    (0..64).for_each(|unit| guest.write(unit << 16, &[1; 1 << 16]).unwrap());
+    guest.flush().unwrap();
+    cluster.run("quota set t- --used 1MiB --yes").unwrap();
+    until("a full tenant", xsan_tests::cluster::SETTLE_DEADLINE, || {
+        let is_full = cluster.run("volume info t-vm")?.contains("full");
+        Ok(if is_full { Look::Done(()) } else { Look::NotYet("it has space".to_owned()) })
+    })
+    .unwrap();
+    let has_failed = || cluster.node(0).log_text().unwrap().contains("first failed request");
+    // The gateway learns of the full quota a moment later.
+    let (mut offset, mut write) = (8 * MIB, None);
+    while write.is_none() {
+        offset += MIB;
+        let used = guest.used_index(0).unwrap();
+        let slot = guest.submit(0, VIRTIO_BLK_T_OUT, offset / 512, Data::Write(&[2; 4096])).unwrap();
+        wait_for("an answer or a refusal", || has_failed() || guest.used_index(0).unwrap() != used);
+        if has_failed() {
+            write = Some(slot);
+        } else {
+            assert_eq!(guest.next_answer(0).unwrap(), (slot, 0));
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+    assert!(guest.read(0, 4096).unwrap() == [1; 4096], "reads go on");
+    guest.stop(0).unwrap();
+    guest.migrate().unwrap();
+    cluster.run("quota delete t-").unwrap();
+    assert_eq!(guest.next_answer(0).unwrap(), (write.unwrap(), 0));
+    assert!(guest.read(offset, 4096).unwrap() == [2; 4096]);
+}
+
 #[test]
 fn a_guest_gets_the_new_size_of_its_disk() {
     let cluster = Cluster::start_small(1).unwrap();

@@ -6,12 +6,15 @@
 //! The queue's task waits for the volume's limits and for buffers, so it takes no further requests meanwhile.
 //! That also bounds the buffers of a request of any length.
 //! Each piece then runs in a slot of the runtime. The last one that ends answers the guest.
+//!
+//! QEMU cannot pause a guest for an error of this disk. So a piece waits while storage is away or full.
 
 use std::borrow::Borrow;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use xsan_formats::error::Code;
 use xsan_formats::map::Limits;
@@ -31,6 +34,9 @@ use crate::volume::request::{
 /// Source of the zeroes that are written to the guest.
 static ZEROES: [u8; 64 * 1024] = [0; 64 * 1024];
 
+/// The pause between the attempts of a piece that has found no space.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
+
 /// Why a piece failed.
 enum Failure {
     /// The guest gets this status.
@@ -44,6 +50,18 @@ struct Admitted {
     range: (u64, u64),
     operation: BlockOperation,
     permit: Permit,
+}
+
+const fn begin_in_page(offset: u64) -> usize {
+    (offset % PAGE_SIZE as u64) as usize
+}
+
+/// The buffers of an operation without data. Stored zeroes count, because they take buffers on the nodes that store them.
+fn slots_of(operation: &BlockOperation) -> Slots {
+    match operation {
+        BlockOperation::WriteZeroes { no_hole: true, .. } => Slots::new(ZEROES_PARTS_MAX, ZEROES_BYTES),
+        _ => Slots::NONE,
+    }
 }
 
 pub struct Job<V: Volumes> {
@@ -134,7 +152,7 @@ impl<V: Volumes> Job<V> {
                     self.start_piece(self.admit(piece).await?);
                 }
             }
-            Operation::Flush => self.change((0, 0), BlockOperation::Flush, Slots::NONE).await,
+            Operation::Flush => self.change((0, 0), BlockOperation::Flush).await?,
             Operation::Identify => {
                 let mut id = [0; ID_BYTES];
                 id.iter_mut().zip(&export.serial).for_each(|(to, byte)| *to = *byte);
@@ -147,17 +165,12 @@ impl<V: Volumes> Job<V> {
             Operation::Discard(ranges) => {
                 for Range { offset, length, .. } in ranges {
                     let range = (*offset, u64::from(*length));
-                    self.change(
-                        range,
-                        BlockOperation::Trim { fua: self.queue.is_write_through },
-                        Slots::NONE,
-                    )
-                    .await;
+                    self.change(range, BlockOperation::Trim { fua: self.queue.is_write_through }).await?;
                 }
             }
             Operation::WriteZeroes(ranges) => {
                 for range in ranges {
-                    self.write_zeroes(*range).await;
+                    self.write_zeroes(*range).await?;
                 }
             }
         }
@@ -193,21 +206,31 @@ impl<V: Volumes> Job<V> {
         }
     }
 
+    /// A queue that stops must not wait for the budget, because the waiting pieces of another queue may have all of it.
+    async fn permit(&self, slots: Slots) -> Result<Permit, Failure> {
+        self.queue.stop.unless_set(self.queue.device.budget.admit(slots)).await.ok_or(Failure::Repeated)
+    }
+
     /// Waits for room for a piece of a read or write, and copies the data of a write.
     async fn admit(&self, piece: Piece) -> Result<Admitted, Failure> {
         self.check_going()?;
         let (device, range) = (&self.queue.device, (piece.offset, piece.length as u64));
-        let begin = (piece.offset % PAGE_SIZE as u64) as usize;
-        let permit = device.budget.admit(Slots::new(1, begin + piece.length)).await;
-        if !self.request.writes() {
-            device.counters.read_bytes.fetch_add(range.1, Ordering::Relaxed);
-            return Ok(Admitted { range, operation: BlockOperation::Read, permit });
+        if self.request.writes() {
+            device.counters.written_bytes.fetch_add(range.1, Ordering::Relaxed);
+            return self.copy_from_guest(range).await;
         }
-        device.counters.written_bytes.fetch_add(range.1, Ordering::Relaxed);
-        device.counters.copied_bytes.fetch_add(range.1, Ordering::Relaxed);
-        let mut buffer = permit.buffer(begin + piece.length).await;
+        let permit = self.permit(Slots::new(1, begin_in_page(piece.offset) + piece.length)).await?;
+        device.counters.read_bytes.fetch_add(range.1, Ordering::Relaxed);
+        Ok(Admitted { range, operation: BlockOperation::Read, permit })
+    }
+
+    async fn copy_from_guest(&self, range @ (offset, length): (u64, u64)) -> Result<Admitted, Failure> {
+        let (device, begin) = (&self.queue.device, begin_in_page(offset));
+        let permit = self.permit(Slots::new(1, begin + length as usize)).await?;
+        device.counters.copied_bytes.fetch_add(length, Ordering::Relaxed);
+        let mut buffer = permit.buffer(begin + length as usize).await;
         let copied =
-            self.request.data.read(self.memory.map(), self.place_in_data(piece.offset), &mut buffer[begin..]);
+            self.request.data.read(self.memory.map(), self.place_in_data(offset), &mut buffer[begin..]);
         copied.map_err(|_| Failure::Status(Status::IoError))?;
         if self.memory.is_lost() {
             // The copy may contain zeroes instead of the guest's data.
@@ -226,12 +249,46 @@ impl<V: Volumes> Job<V> {
 
     async fn run(job: impl Borrow<Self>, piece: Admitted) {
         let job: &Self = job.borrow();
-        let result = match job.submit(piece.range, piece.operation).await {
-            Ok(BlockReply::Data(segments)) => job.copy_to_guest(&segments, job.place_in_data(piece.range.0)),
-            other => other.map(drop),
+        let Admitted { range, operation, permit } = piece;
+        let result = match job.submit(range, &operation).await {
+            Err(code @ (Code::StorageFull | Code::TenantFull)) => {
+                let piece = Admitted { range, operation, permit };
+                return job.finish_piece(Box::pin(job.await_space(piece, code)).await);
+            }
+            Ok(BlockReply::Data(segments)) => job.copy_to_guest(&segments, job.place_in_data(range.0)),
+            other => other.map(drop).map_err(|code| job.failure(range, code)),
         };
-        drop(piece.permit);
+        drop((operation, permit));
         job.finish_piece(result);
+    }
+
+    /// Repeats a change until it finds space.
+    ///
+    /// It gives its buffers back meanwhile, because a full tenant must not take the buffers of other guests.
+    async fn await_space(&self, mut piece: Admitted, code: Code) -> Result<(), Failure> {
+        let (range @ (offset, length), device) = (piece.range, &self.queue.device);
+        device.connection.log_failure(offset, length, code);
+        loop {
+            drop(piece.permit);
+            let kept = Some(piece.operation).filter(|one| !matches!(one, BlockOperation::Write { .. }));
+            // The budget still bounds the number of pieces.
+            let place = self.permit(Slots::NONE).await?;
+            self.queue.stop.unless_set(monoio::time::sleep(FULL_PAUSE)).await;
+            drop(place);
+            if device.end_if_closed() || self.queue.is_over() {
+                return Err(Failure::Repeated);
+            }
+            piece = match kept {
+                Some(operation) => {
+                    Admitted { range, permit: self.permit(slots_of(&operation)).await?, operation }
+                }
+                None => self.copy_from_guest(range).await?,
+            };
+            match self.submit(range, &piece.operation).await {
+                Err(Code::StorageFull | Code::TenantFull) => {}
+                result => return result.map(drop).map_err(|code| self.failure(range, code)),
+            }
+        }
     }
 
     /// Ends a long request early, if it has failed or is cancelled.
@@ -270,48 +327,51 @@ impl<V: Volumes> Job<V> {
         Ok(())
     }
 
-    async fn write_zeroes(self: &Rc<Self>, range: Range) {
+    async fn write_zeroes(self: &Rc<Self>, range: Range) -> Result<(), Failure> {
         if range.may_unmap {
             let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: false };
-            return self.change((range.offset, range.length.into()), operation, Slots::NONE).await;
+            return self.change((range.offset, range.length.into()), operation).await;
         }
-        // The zeroes count against this node's budget, because they take buffers on the nodes that store them.
         for part in pieces::zero_pieces(range.offset, range.length) {
             let operation = BlockOperation::WriteZeroes { fua: self.queue.is_write_through, no_hole: true };
-            self.change(part, operation, Slots::new(ZEROES_PARTS_MAX, ZEROES_BYTES)).await;
+            self.change(part, operation).await?;
         }
+        Ok(())
     }
 
     /// Waits for room, and starts a piece whose reply carries no data.
-    async fn change(self: &Rc<Self>, range: (u64, u64), operation: BlockOperation, slots: Slots) {
-        let permit = self.queue.device.budget.admit(slots).await;
+    async fn change(self: &Rc<Self>, range: (u64, u64), operation: BlockOperation) -> Result<(), Failure> {
+        let permit = self.permit(slots_of(&operation)).await?;
         self.start_piece(Admitted { range, operation, permit });
+        Ok(())
     }
 
     async fn submit(
         &self,
         (offset, length): (u64, u64),
-        operation: BlockOperation,
-    ) -> Result<BlockReply, Failure> {
+        operation: &BlockOperation,
+    ) -> Result<BlockReply, Code> {
         let (attachment, client) = (&self.opened.attachment, &self.queue.client);
-        let request = BlockRequest {
+        let request = || BlockRequest {
             volume: attachment.export.volume,
             offset,
             length,
-            operation,
+            operation: operation.clone(),
             client: client.with_token(attachment.export.token),
         };
-        // QEMU cannot pause a guest for an error of this disk. So requests wait until storage is available again.
-        let result = loop {
-            match attachment.volumes.submit(request.clone()).await {
+        loop {
+            match attachment.volumes.submit(request()).await {
                 Err(Code::Timeout) if self.queue.device.end_if_closed() || client.is_cancelled() => {
                     break Err(Code::ClientGone);
                 }
                 Err(Code::Timeout) => {}
                 result => break result,
             }
-        };
-        result.map_err(|code| match code {
+        }
+    }
+
+    fn failure(&self, (offset, length): (u64, u64), code: Code) -> Failure {
+        match code {
             Code::ClientGone => Failure::Repeated,
             Code::Fenced => {
                 // The guest gets no error. The next connection opens the volume again if it may.
@@ -322,7 +382,7 @@ impl<V: Volumes> Job<V> {
                 self.queue.device.connection.log_failure(offset, length, code);
                 Failure::Status(Status::IoError)
             }
-        })
+        }
     }
 
     fn finish_piece(&self, result: Result<(), Failure>) {

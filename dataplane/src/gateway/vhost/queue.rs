@@ -253,7 +253,7 @@ impl<V: Volumes> Queue<V> {
     }
 
     /// Whether the queue must take no more requests. After this connection ends, another connection may own the ring.
-    fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.stop.is_set() || self.device.has_ended()
     }
 
