@@ -3,11 +3,12 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use xsan_protocol::proto::SetOvercommitRequest;
+use xsan_tests::cluster::sites::Sites;
 use xsan_tests::cluster::{Cluster, RESYNC_DEADLINE};
 use xsan_tests::guests::pool::{Host, call};
 use xsan_tests::load::files::Mount;
@@ -28,11 +29,12 @@ enum Case {
     Transfers,
     Mount,
     Removal,
+    Mirror,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "growth,discards,transfers,mount,removal")]
+    #[arg(long, value_delimiter = ',', default_value = "growth,discards,transfers,mount,removal,mirror")]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     repeats: u8,
@@ -105,13 +107,16 @@ pub fn run(Arguments { cases, repeats }: Arguments) -> Result<()> {
             Case::Discards => discards(&cluster, &host, &mut report)?,
             Case::Transfers => transfers(&cluster, &mut report)?,
             Case::Mount => mount(&cluster, &host, &mut report)?,
-            Case::Removal => {}
+            Case::Removal | Case::Mirror => {}
         }
     }
     drop(host);
     cluster.stop()?;
     if cases.contains(&Case::Removal) {
         removal(&mut report)?;
+    }
+    if cases.contains(&Case::Mirror) {
+        mirror(&mut report)?;
     }
     report.print();
     Ok(())
@@ -263,4 +268,18 @@ fn removal(report: &mut Report) -> Result<()> {
         .rows
         .push(Row { names: ["removal of a node with 384 MiB", "its resync"].map(str::to_owned), seconds });
     Ok(())
+}
+
+fn mirror(report: &mut Report) -> Result<()> {
+    let sites = Sites::start([3, 1], nodes::options("2GiB"), Duration::from_millis(1), 1 << 30)?;
+    let (source, mut round) = (&sites.clusters[0], 0);
+    source.create_volume("vm", "1GiB", 3)?;
+    source.fill(0, "vm", MIB, 1)?;
+    source.run("mirror create vm vm --to site-b --every 1d")?;
+    sites.sync(0, "vm")?;
+    report.compare(["a mirror's point without changes", "a snapshot"], |is_snapshot| {
+        round += 1;
+        let line = if is_snapshot { format!("snapshot create vm@{round}") } else { "mirror sync vm".into() };
+        timed(|| source.run(&line))
+    })
 }

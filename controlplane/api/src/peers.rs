@@ -9,10 +9,13 @@ pub mod link;
 use std::time::Instant;
 
 use futures::future::join_all;
+use prost::Message;
+use tokio::time::{sleep, timeout_at};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::{Refusal, StateError};
 use xsan_control_raft::clock::unix_ms;
 use xsan_control_raft::handle::ProposeError;
+use xsan_protocol::checksum::crc64;
 use xsan_protocol::error::Code;
 use xsan_protocol::map::Node;
 use xsan_protocol::proto::change_roster::{AddPeer, AdmitPeer, Change, Invite};
@@ -40,7 +43,7 @@ handlers! {
     ChangePeer => |node, r| change(node, r).await;
     DeletePeer => |node, r| delete(node, r).await;
     Pair => |node, r, by| pair(node, by, r).await;
-    ReadMirrors => |node, _, by| read_mirrors(node, &by.caller).await;
+    ReadMirrors => |node, r, by| read_mirrors(node, &by.caller, r.known).await;
 }
 
 /// The nodes as a peer needs them. Addresses for clients come first, since the others may be on a closed network.
@@ -141,20 +144,27 @@ pub async fn pair(
     }
     let state = context.handle.state();
     let peer = state.roster().peer_with(key).ok_or(StateError::PeerTokenInvalid)?;
-    Ok(ReadMirrorsReply { caller: peer.name.clone(), nodes: own_nodes(&state), mirrors: Vec::new() })
+    Ok(ReadMirrorsReply { caller: peer.name.clone(), nodes: own_nodes(&state), ..Default::default() })
 }
 
 /// A node without a leader refuses, so that the peer asks one with a present state.
-pub async fn read_mirrors(context: &Context, caller: &Caller) -> Result<ReadMirrorsReply, ApiError> {
-    let state = fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))?;
+async fn read_mirrors(context: &Context, caller: &Caller, known: u64) -> Result<ReadMirrorsReply, ApiError> {
+    let (deadline, mut states) = (Instant::now() + link::NEWS_WAIT, context.handle.watch_state());
+    let mut state = fan_out::catch_up(context).await.ok_or(ApiError::Raft(ProposeError::NoQuorum))?;
     let caller = caller.peer.clone().unwrap_or_default();
-    let mirrors = state
-        .mirrors()
-        .iter()
-        .filter(|mirror| mirror.peer == caller)
-        .map(|mirror| state.summary(mirror))
-        .collect();
-    Ok(ReadMirrorsReply { caller, nodes: own_nodes(&state), mirrors })
+    loop {
+        let of_caller = state.mirrors().iter().filter(|mirror| mirror.peer == caller);
+        let mirrors = Vec::from_iter(of_caller.map(|mirror| state.summary(mirror)));
+        let digest = crc64(&Vec::from_iter(mirrors.iter().flat_map(Message::encode_to_vec))).max(1);
+        if digest != known
+            || Instant::now() >= deadline
+            || !matches!(timeout_at(deadline.into(), states.changed()).await, Ok(Ok(())))
+        {
+            return Ok(ReadMirrorsReply { caller, nodes: own_nodes(&state), mirrors, digest });
+        }
+        sleep(link::NEWS_PAUSE).await;
+        state = states.borrow_and_update().clone();
+    }
 }
 
 fn status(state: &ClusterState, site: &Site) -> PeerStatus {

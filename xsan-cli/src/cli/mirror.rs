@@ -26,7 +26,9 @@ use super::progress::Progress;
 use super::{require, values};
 use crate::failure::{About, Failure, Shown};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// Between these bounds, the pause before the next look is a tenth of the wait so far.
+const LOOK_PAUSE_MIN: Duration = Duration::from_millis(10);
+const LOOK_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// A command stops waiting for a mirror that has had a problem for this long.
 const PROBLEM_WAIT: Duration = Duration::from_secs(30);
 
@@ -258,7 +260,7 @@ async fn wait_until(
     is_done: impl Fn(&MirrorStatus) -> bool,
 ) -> Result<MirrorStatus, Failure> {
     let (name, mut progress, mut well_at) = (status.name.clone(), Progress::new("copied"), Instant::now());
-    let mut shown = String::new();
+    let (mut shown, started) = (String::new(), well_at);
     client.learn_addresses().await.about("mirror", &name)?;
     while !is_done(&status) {
         let view = MirrorView::of(&status);
@@ -282,7 +284,7 @@ async fn wait_until(
             Some(_) => {}
         }
         progress.at(status.percent.unwrap_or_default().into(), Some(100));
-        sleep(LOOK_INTERVAL).await;
+        sleep((started.elapsed() / 10).clamp(LOOK_PAUSE_MIN, LOOK_PAUSE_MAX)).await;
         status = client.get_mirror(&name).await.about("mirror", &name)?;
     }
     Ok(status)

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use xsan_control_core::state::command::Command;
 use xsan_control_core::state::error::StateError;
 use xsan_control_core::state::mirrors::{bounded, check_summary};
@@ -19,20 +19,17 @@ use xsan_protocol::error::Code;
 use xsan_protocol::ids::{NodeId, VolumeId};
 use xsan_protocol::proto::change_roster::Change;
 use xsan_protocol::proto::mirror_command::{Hear, Step};
-use xsan_protocol::proto::{Mirror, MirrorRole, ReadMirrorsReply, Site, backup_command};
+use xsan_protocol::proto::{Mirror, ReadMirrorsReply, Site, backup_command};
 
 use super::{command, command_at, commit, try_step, would_change};
 use crate::error::ApiError;
 use crate::observe::fan_out;
-use crate::peers::link::PeerLink;
+use crate::peers::link::{NEWS_PAUSE, NEWS_WAIT, PeerLink};
 use crate::schedule::Clock;
 use crate::{Context, backup_schedules};
 
 /// Steps that depend on the time are at most this late.
 const TICK: Duration = Duration::from_millis(500);
-const HEAR_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval while a failover waits for the peer, and so the guests are down.
-const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a step that was refused.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,28 +68,25 @@ pub async fn run(context: &Context) {
     }
 }
 
+/// The peer answers as soon as its mirrors change. A silent peer is asked once in `NEWS_WAIT`.
 async fn keep_hearing(context: Context, peer: String) {
-    let mut link = PeerLink::new(&context);
+    let (mut link, mut known) = (PeerLink::new(&context), 0);
     loop {
-        let before = context.handle.state();
+        let (before, started, mut pause) = (context.handle.state(), Instant::now(), NEWS_WAIT);
         if let Ok(site) = before.peer(&peer) {
-            let answer = link.read_through_any(&context, site).await;
-            if let Err(error) =
-                record_answer(&context, &before, site, answer, &mut context.handle.state()).await
-            {
-                tracing::debug!("the mirrors with peer {peer} are not up to date: {error}");
+            let answer = link.read_through_any(&context, site, known).await;
+            match record_answer(&context, &before, site, answer, &mut context.handle.state()).await {
+                Ok(reply) if ![0, known].contains(&reply.digest) => {
+                    (known, pause) = (reply.digest, NEWS_PAUSE)
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    known = 0;
+                    tracing::debug!("the mirrors with peer {peer} are not up to date: {error}");
+                }
             }
         }
-        let is_urgent = |mirror: &Mirror| {
-            let is_failing_over = mirror.wants_promotion || mirror.role() == MirrorRole::Demoted;
-            mirror.peer == peer && is_failing_over && mirror.link_problem.is_empty()
-        };
-        let interval = if context.handle.state().mirrors().iter().any(is_urgent) {
-            URGENT_INTERVAL
-        } else {
-            HEAR_INTERVAL
-        };
-        sleep(interval).await;
+        sleep_until(started + pause).await;
     }
 }
 

@@ -40,6 +40,10 @@ const ADDRESSES_MAX: usize = 24;
 /// Without an answer after this time, so many other nodes of this site ask the peer too.
 const RELAY_DELAY: Duration = Duration::from_secs(1);
 const RELAYS_MAX: usize = 2;
+/// The answer to a caller that knows the present mirrors waits this long for a change.
+pub const NEWS_WAIT: Duration = Duration::from_secs(1);
+/// A site looks for changes, and asks for further ones, at most once in this time.
+pub const NEWS_PAUSE: Duration = Duration::from_millis(5);
 
 type Client = ClusterClient<Channel>;
 
@@ -142,24 +146,37 @@ impl PeerLink {
     }
 
     pub async fn read(&mut self, site: &Site) -> Result<ReadMirrorsReply, ApiError> {
+        self.read_news(site, 0).await
+    }
+
+    /// `known`: see `ReadMirrorsRequest`.
+    async fn read_news(&mut self, site: &Site, known: u64) -> Result<ReadMirrorsReply, ApiError> {
         let is_present = |(key, _): &(String, Client)| site.nodes.iter().any(|node| node.key == *key);
         if let Some((key, mut client)) = self.client.take().filter(is_present)
-            && let Ok(Ok(reply)) = timeout(ANSWER_WAIT, client.read_mirrors(ReadMirrorsRequest {})).await
+            && let Ok(Ok(reply)) =
+                timeout(ANSWER_WAIT, client.read_mirrors(ReadMirrorsRequest { known })).await
         {
             self.client = Some((key, client));
             return Ok(reply.into_inner());
         }
-        self.search(site, |mut client| async move { client.read_mirrors(ReadMirrorsRequest {}).await }).await
+        self.search(
+            site,
+            |mut client| async move { client.read_mirrors(ReadMirrorsRequest::default()).await },
+        )
+        .await
     }
 
-    /// Like `read`, but also through other nodes of this site. A firewall may cut off only this one.
+    /// Like `read_news`, but also through other nodes of this site. A firewall may cut off only this one.
     pub async fn read_through_any(
         &mut self,
         context: &Context,
         site: &Site,
+        known: u64,
     ) -> Result<ReadMirrorsReply, ApiError> {
+        // Only a kept connection waits for a change.
+        let waits = known != 0 && self.client.is_some();
         let relayed = async {
-            sleep(RELAY_DELAY).await;
+            sleep(if waits { NEWS_WAIT + RELAY_DELAY } else { RELAY_DELAY }).await;
             let state = context.handle.state();
             let mut others =
                 Vec::from_iter(state.map().nodes.values().filter(|node| node.id != context.handle.node()));
@@ -169,7 +186,7 @@ impl PeerLink {
             let answers = FuturesUnordered::from_iter(others.into_iter().take(RELAYS_MAX).map(ask));
             answers.filter_map(std::future::ready).next().await
         };
-        match select(pin!(self.read(site)), pin!(relayed)).await {
+        match select(pin!(self.read_news(site, known)), pin!(relayed)).await {
             Either::Left((Err(error), relayed)) => relayed.await.ok_or(error),
             Either::Left((reply, _)) => reply,
             Either::Right((Some(reply), _)) => Ok(reply),
