@@ -4,13 +4,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use xsan_protocol::error::Code;
+pub use xsan_protocol::guests::may_be_image;
 use xsan_protocol::units::SECTOR_SIZE;
 
-use crate::control::ControlClient;
 use crate::volume::{Readable, VolumeError};
 
 const SECTOR: u64 = SECTOR_SIZE as u64;
@@ -20,8 +19,6 @@ const NAME_BYTES_MAX: u64 = 1023;
 const VMDK_TEXT: &[u8] = b"# Disk DescriptorFile";
 /// A path may lead into a mount that hangs.
 const PATH_WAIT: Duration = Duration::from_secs(20);
-/// The report of a header waits for the cluster as long as a write waits for a connection.
-const NOTE_WAIT: Duration = Duration::from_secs(60);
 
 /// The words for [`Need::DataFile`] in a point.
 pub const DATA_FILE: &str = "its data file";
@@ -52,18 +49,6 @@ impl Need {
 /// The header of an overlay has no room for another name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoRoom;
-
-/// Whether a volume is a file of a pool, and its name allows an image. `.raw`, `.iso` and the disks of Proxmox are always raw.
-pub fn may_be_image(volume: &str) -> bool {
-    let Some((_, file)) = volume.split_once('/').filter(|(_, file)| !file.is_empty()) else { return false };
-    let live_name = file.split('+').next().unwrap_or(file);
-    if Path::new(live_name).extension().is_some_and(|ending| ending == "raw" || ending == "iso") {
-        return false;
-    }
-    let rest =
-        file.strip_prefix("vm-").or(file.strip_prefix("base-")).and_then(|rest| rest.split_once("-disk-"));
-    !rest.is_some_and(|(guest, disk)| guest.parse::<u32>().is_ok() && disk.parse::<u32>().is_ok())
-}
 
 /// The offset and the length of the backing file's name. `None`: the image is no qcow2, or has none.
 fn name_in(head: &[u8]) -> Option<(u64, u64)> {
@@ -124,36 +109,29 @@ async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
     }
 }
 
-/// The name of the backing file in qcow2, QED or VMDK, also beside a data file.
+/// The data file of a qcow2 image, or the first extent of a VMDK that is only text.
+fn data_file_of(head: &[u8]) -> Option<String> {
+    if head.starts_with(VMDK_TEXT) {
+        let text = String::from_utf8_lossy(head);
+        return Some(text.lines().find(|line| line.starts_with("RW "))?.split('"').nth(1)?.to_owned());
+    }
+    let number = |at: usize| Some(u32::from_be_bytes(*head.get(at..)?.first_chunk()?) as usize);
+    // Extensions follow the header. Each has a type, a length, and data that is padded to 8 bytes.
+    let next = |at: &usize| Some(at + 8 + number(at + 4)?.next_multiple_of(8));
+    let mut extensions = std::iter::successors(number(100).filter(|_| has_data_file(head)), next);
+    let at = extensions.find(|at| head.get(*at..).is_some_and(|rest| rest.starts_with(b"DATA")))?;
+    Some(String::from_utf8_lossy(head.get(at + 8..)?.get(..number(at + 4)?)?).into_owned())
+}
+
+/// The name of the backing file in qcow2, QED or VMDK. Without one, the name of its data file.
 pub fn any_backing_of(start: &[u8]) -> Option<String> {
     let head = &start[..start.len().min(HEAD_BYTES as usize)];
-    backing_of(head).or_else(|| other_backing_of(head))
+    backing_of(head).or_else(|| other_backing_of(head)).or_else(|| data_file_of(head))
 }
 
 /// The name of the backing file of an open volume. Empty: it is no overlay.
 pub async fn read_backing(disk: &impl Readable) -> Result<String, VolumeError> {
     Ok(any_backing_of(&head_of(disk).await?).unwrap_or_default())
-}
-
-/// Reads the header of an open file, and tells the cluster its backing file. Below feature level 8, nothing is recorded.
-pub async fn note_header(
-    client: &ControlClient,
-    name: &str,
-    disk: &impl Readable,
-) -> Result<(), VolumeError> {
-    let (path, started) = (read_backing(disk).await?, Instant::now());
-    loop {
-        match client.note_backing_file(name, &path).await {
-            Err(error) if matches!(error.code(), Code::UpgradeUnfinished | Code::Unsupported) => {
-                return Ok(());
-            }
-            Err(error)
-                if (error.is_silence() || error.code() == Code::NoQuorum)
-                    && started.elapsed() < NOTE_WAIT => {}
-            noted => return noted.map_err(|source| VolumeError::Cluster { volume: name.to_owned(), source }),
-        }
-        tokio::time::sleep(NOTE_WAIT / 500).await;
-    }
 }
 
 /// Reads the header of a volume.
@@ -190,27 +168,22 @@ pub fn pool_file(above: &str, path: &str) -> Option<String> {
 pub fn path_in(name: &str) -> String {
     fn find(value: &serde_json::Value) -> Option<String> {
         value.as_object()?.iter().find_map(|(key, value)| match (key.rsplit('.').next()?, value.as_str()) {
-            ("filename" | "export", Some(name)) => Some(path_in(name)),
+            ("filename", Some(name)) => Some(path_in(name)),
+            ("export", Some(name)) => name.split('~').next().map(str::to_owned),
             _ => find(value),
         })
     }
-    let path = match name.split_once(':') {
-        Some(("json", text)) => serde_json::from_str(text).ok().as_ref().and_then(find),
-        Some(("nbd", rest)) if let Some((_, export)) = rest.split_once(":exportname=") => {
-            Some(export.to_owned())
-        }
-        Some((scheme, rest)) if scheme.starts_with("nbd") => {
-            let export = rest
-                .strip_prefix("//")
-                .unwrap_or(rest)
-                .split(['?', '~'])
-                .next()
-                .and_then(|rest| rest.split_once('/'));
-            export.map(|(_, export)| export.to_owned())
+    let export = || match name.split_once(':')? {
+        ("nbd", rest) if let Some((_, export)) = rest.split_once(":exportname=") => Some(export.to_owned()),
+        (scheme, rest) if scheme.starts_with("nbd") => {
+            let (_, export) = rest.strip_prefix("//").unwrap_or(rest).split('?').next()?.split_once('/')?;
+            Some(String::from_utf8_lossy(&urlencoding::decode_binary(export.as_bytes())).into_owned())
         }
         _ => None,
     };
-    path.unwrap_or_else(|| name.to_owned())
+    let json = || find(&serde_json::from_str(name.strip_prefix("json:")?).ok()?);
+    let without_owner = |export: String| export.split('~').next().map(str::to_owned);
+    export().and_then(without_owner).or_else(json).unwrap_or_else(|| name.to_owned())
 }
 
 /// The name that a path has in a pool, if it has no symbolic links.
@@ -242,6 +215,8 @@ mod tests {
             r#"json:{"file.driver":"nbd","file.export":"p/t"}"#,
             "nbd+unix:///p/t?socket=/run/nbd.sock",
             "nbds://host:10809/p/t",
+            "nbd://host/p%2Ft%7Eowner",
+            "nbd:host:10809:exportname=p/t~owner",
             "nbd:host:10809:exportname=p/t",
         ] {
             assert_eq!(path_in(name), "p/t", "{name}");

@@ -23,7 +23,6 @@ use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::control::ControlClient;
 use crate::disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent};
-use crate::overlay::{HEAD_BYTES, may_be_image, note_header};
 pub use changes::{ChangedExtents, Readable};
 use connect::{Connector, RECONNECT_WAIT};
 pub use error::VolumeError;
@@ -156,9 +155,6 @@ impl OpenVolume {
                 }
             };
             self.request(effect, write).await?;
-        }
-        if offset < HEAD_BYTES && may_be_image(&self.shared.name) {
-            Box::pin(note_header(&self.shared.control, &self.shared.name, self)).await?;
         }
         Ok(())
     }

@@ -145,6 +145,7 @@ impl Rule {
             DefinePool::RULE,
             SetBackupSchedule::RULE,
             AttachDisk::RULE,
+            SetGuestBus::RULE,
             DetachDisk::RULE,
             ProtectGuest::RULE,
             StartGuest::RULE,

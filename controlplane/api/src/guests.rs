@@ -1,6 +1,7 @@
 //! Answers requests about guests of libvirt, and the volumes that they use (see `xsan_control_guests`).
 
 mod backups;
+mod bus;
 mod orders;
 mod shutdown;
 
@@ -10,10 +11,10 @@ use std::time::Duration;
 
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::guests::Choice;
-use xsan_control_guests::disks::{OWNER, Use};
+use xsan_control_guests::disks::Use;
 use xsan_control_guests::libvirt::{self, LibvirtError};
 use xsan_control_guests::messages::{Guest, NewDisk, RAW, Request, Source, State};
-use xsan_protocol::limits::{NAME_BYTES_MAX, SNAPSHOT_NAME_BYTES_MAX};
+use xsan_protocol::limits::SNAPSHOT_NAME_BYTES_MAX;
 use xsan_protocol::map::{Access, Volume};
 use xsan_protocol::proto::{self, HoldMode};
 
@@ -31,6 +32,7 @@ const IMAGE_ENDINGS: [&str; 4] = ["qcow2", "vmdk", "vdi", "vhdx"];
 handlers! {
     ListGuests => |node, _| Ok(list(node).await);
     AttachDisk => |node, r| attach(node, r).await;
+    SetGuestBus => |node, r| bus::set(node, r).await;
     DetachDisk => |node, r| detach(node, r).await;
     SnapshotGuest => |node, r| take_snapshots(node, r).await;
 }
@@ -80,29 +82,21 @@ pub async fn attach(
     request: proto::AttachDiskRequest,
 ) -> Result<proto::GuestDisk, ApiError> {
     let proto::AttachDiskRequest { guest: name, volume, bus, target, shared } = request;
-    let is_vhost = match bus.as_str() {
-        "" | "nbd" => false,
-        "vhost-user" => true,
-        _ => return Err(ApiError::Invalid { field: "bus", object: format!("guest {name}") }),
-    };
+    if !["", "nbd", "vhost-user"].contains(&bus.as_str()) {
+        return Err(ApiError::Invalid { field: "bus", object: format!("guest {name}") });
+    }
     context.named(&volume).await?;
     let known = find_volume(&context.handle.state(), &volume)?.clone();
     let guest = find_guest(&name, false).await?;
+    let is_vhost = bus == "vhost-user" || bus.is_empty() && bus::suits_vhost(context, &guest, &known).await?;
     check_attach(context, &guest, &known, is_vhost, shared).await?;
-    // The name of the guest owns the volume: libvirt keeps it when the guest moves to another host.
-    let is_valid =
-        guest.name.len() <= NAME_BYTES_MAX && guest.name.chars().all(|c| c.is_ascii_graphic() && c != OWNER);
-    let owner = if is_valid { &guest.name } else { &guest.uuid };
-    let (socket, export) = match is_vhost {
-        true => (vhost::open(context, volume.clone()).await?.path.into(), None),
-        false => (context.directories.data().join("nbd.sock"), Some(format!("{volume}{OWNER}{owner}"))),
+    let source = match is_vhost {
+        true => bus::vhost_source(context, &known).await?,
+        false => bus::nbd_source(context, &guest, &known),
     };
-    let serial = Volume { has_id_serial: true, ..known.clone() }.serial();
     let disk = NewDisk {
-        guest: guest.uuid.clone(),
-        socket,
-        export,
-        serial: String::from_utf8_lossy(&serial).into_owned(),
+        source,
+        serial: bus::serial(&Volume { has_id_serial: true, ..known.clone() }),
         is_read_only: known.snapshot_of.is_some(),
         target: Some(target).filter(|target| !target.is_empty()),
     };
@@ -125,7 +119,8 @@ pub async fn attach(
         set_access(wanted).await?;
     }
     let _given = context.guests.give(&guest.uuid, known.id);
-    let attached = libvirt::change::<String>(context.handle.for_real().await, Request::Attach(disk)).await;
+    let attach = Request::Attach { guest: guest.uuid.clone(), disk };
+    let attached = libvirt::change::<String>(context.handle.for_real().await, attach).await;
     if attached.is_err() && is_changed {
         set_access(known.access).await?;
     }
@@ -177,10 +172,8 @@ async fn check_attach(
             "libvirt has no read-only vhost-user disks; attach the snapshot with --bus nbd".to_owned(),
         );
     }
-    let is_same = |disk: &proto::GuestDisk| disk.volume == volume.name && disk.bus == "vhost-user";
-    let others = if is_shared { Vec::new() } else { fan_out::local_guests(context).await.guests };
-    match others.iter().find(|other| other.disks.iter().any(is_same)) {
-        Some(other) => refuse(format!("volume {} is a disk of guest {}", volume.name, other.name)),
+    match bus::other_vhost_guest(context, volume).await.filter(|_| !is_shared) {
+        Some(other) => refuse(format!("volume {} is a disk of guest {other}", volume.name)),
         None => Ok(()),
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! Invariant: a guest can write any header to a raw disk. So a header causes only a refusal, and changes no other file.
 
+mod headers;
 mod templates;
 
 use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
@@ -16,7 +17,8 @@ use xsan_protocol::map::Volume;
 
 use super::Context;
 use super::error::ApiError;
-pub(crate) use templates::{check_roll_back, note_backing_file, with_record};
+pub(crate) use headers::note_backing_file;
+pub(crate) use templates::check_roll_back;
 
 const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";
 
@@ -77,15 +79,22 @@ async fn need(context: &Context, snapshot: &str) -> Result<Option<Need>, ApiErro
     })
 }
 
-/// Whether a volume has the content of its snapshot. One that a guest writes cannot be opened.
+fn is_written_by_guest(context: &Context, volume: &Volume) -> bool {
+    context.handle.state().holds().exclusive(volume).next().is_some()
+}
+
+/// Whether a volume has the content of its snapshot, and no guest is about to change it.
 async fn is_unchanged(context: &Context, volume: &Volume, snapshot: &Volume) -> bool {
+    if is_written_by_guest(context, volume) {
+        return false;
+    }
     let Ok(file) = File::open(context, &volume.name, Some(&snapshot.name)).await else { return false };
     let first = ChangedExtents::new(&file, 0..file.size_bytes()).next().await;
     file.disk.close().await;
     matches!(first, Ok(None)) && volume.size_bytes == snapshot.size_bytes
 }
 
-/// Refuses the snapshot of an overlay alone, for the page. A file that a guest writes shows no header, but its record does.
+/// Refuses the snapshot of an overlay alone, for the page. For a file that a guest writes, only the guest's record counts.
 pub async fn check_snapshot(context: &Context, name: &str) -> Result<(), ApiError> {
     let state = context.handle.state();
     let Some(volume) = name.split_once('@').and_then(|(volume, _)| state.map().volume_named(volume)) else {
@@ -96,7 +105,10 @@ pub async fn check_snapshot(context: &Context, name: &str) -> Result<(), ApiErro
         let mut tops = images.iter().filter(|image| image.volume == volume.id.0 && !image.is_backing);
         tops.any(|top| images.iter().any(|image| image.is_backing && image.target == top.target))
     });
-    if has_backing || need(context, &volume.name).await.is_ok_and(|need| need.is_some()) {
+    if has_backing
+        || !is_written_by_guest(context, volume)
+            && need(context, &volume.name).await.is_ok_and(|need| need.is_some())
+    {
         let remedy = "run xsan-cli snapshot create, which takes all files of the disk";
         return Err(refusal(Code::DiskIncomplete, name, "its volume is an overlay", remedy));
     }

@@ -317,9 +317,8 @@ pub async fn clone(
         overlays::check_clone(context, snapshot).await?;
     }
     let (name, request) = (request.name, xsan_common::host::random::number());
-    let new = CloneSnapshot { snapshot: snapshot.0, name: name.clone(), created_unix_ms: unix_ms(), request };
-    let cloned = context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?);
-    Box::pin(overlays::with_record(context, (snapshot, &name), cloned)).await
+    let new = CloneSnapshot { snapshot: snapshot.0, name, created_unix_ms: unix_ms(), request };
+    context.propose_volume(placing::on_live_nodes(context, Command::CloneSnapshot(new)).await?).await
 }
 
 async fn separate(

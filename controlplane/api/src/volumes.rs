@@ -36,9 +36,7 @@ handlers! {
     RenameVolume => |node, r| {
         let volume = node.volume_id(&r.name).await?;
         admit_on_hosts(node, volume, Intent::Rename, true).await?;
-        let rename = RenameVolume { volume: volume.0, name: r.new_name.clone() };
-        let renamed = node.propose_volume(Command::RenameVolume(rename));
-        Box::pin(crate::overlays::with_record(node, (volume, &r.new_name), renamed)).await
+        node.propose_volume(Command::RenameVolume(RenameVolume { volume: volume.0, name: r.new_name })).await
     };
     LimitVolume => |node, r| {
         let volume = node.volume_id(&r.name).await?;

@@ -44,14 +44,21 @@ impl Opener {
     /// - `pid`: its process, or 0.
     /// - `owner`: the owner in whose name it opens the volume.
     pub fn new(pid: u32, owner: String) -> Self {
-        Self { program: Program::of(pid), owner, writes: false }
+        // This process only reads headers. Like a pool, it may do that beside a guest.
+        let program = if pid == std::process::id() { Program::PoolServer } else { Program::of(pid) };
+        Self { program, owner, writes: false }
     }
 
     pub(super) fn writer(pid: u32) -> Self {
         Self { writes: true, ..Self::new(pid, String::new()) }
     }
 
-    /// Whether it is neither a guest of this host nor xsan-pool.
+    /// Whether it is xsan-pool or this process.
+    pub fn is_pool_or_node(&self) -> bool {
+        self.program == Program::PoolServer
+    }
+
+    /// Whether it is neither a guest of this host, nor xsan-pool, nor this process.
     pub fn is_other_program(&self) -> bool {
         self.program == Program::Other
     }

@@ -57,6 +57,10 @@ pub async fn definition(guest: &str) -> Result<String, LibvirtError> {
     call(Request::Definition { guest: guest.to_owned() }).await
 }
 
+pub async fn vhost_fit(guest: &str) -> Result<super::messages::VhostFit, LibvirtError> {
+    call(Request::VhostFit { guest: guest.to_owned() }).await
+}
+
 /// Carries out any request of the API. `T` is the type that the request names.
 pub async fn change<T: DeserializeOwned>(_: Real, request: Request) -> Result<T, LibvirtError> {
     call(request).await

@@ -3,6 +3,7 @@
 //! The first line of the program's input is a [`Request`]. Each line of its output is an [`Answer`].
 //! Both programs come from one release.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -92,7 +93,19 @@ pub enum Request {
         name: String,
     },
     /// `String`: the name of the new disk, for example `vdb`.
-    Attach(NewDisk),
+    Attach {
+        guest: String,
+        disk: NewDisk,
+    },
+    /// `VhostFit`: what a change to vhost-user means for the guest's next start.
+    VhostFit {
+        guest: String,
+    },
+    /// Gives disks of a guest that is shut off other sources, all at once. vhost-user also gets it shared memory.
+    Replace {
+        guest: String,
+        disks: Vec<NewDisk>,
+    },
     Detach {
         guest: String,
         target: String,
@@ -261,13 +274,25 @@ impl Source {
 /// A disk to attach.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NewDisk {
-    pub guest: String,
-    pub socket: PathBuf,
-    /// The name of the NBD export. `None`: the socket speaks vhost-user.
-    pub export: Option<String>,
+    /// A file, a Unix socket of NBD, or vhost-user.
+    pub source: Source,
     /// The serial number that the guest sees, if it is simple enough for libvirt.
     pub serial: String,
     pub is_read_only: bool,
     /// `None`: the next free name.
     pub target: Option<String>,
+}
+
+/// How well a guest suits disks with vhost-user.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VhostFit {
+    pub has_shared_memory: bool,
+    /// Whether shared memory gets huge pages, by the definition or by the host's kernel.
+    pub gets_huge_pages: bool,
+    /// Whether QEMU is newer than 7.2, which can miss a restart of the data process.
+    pub is_qemu_new: bool,
+    /// By the name of a disk: a setting that libvirt refuses for vhost-user, such as `iotune`.
+    pub obstacles: BTreeMap<String, String>,
+    /// By the name of a disk: the serial number in its definition.
+    pub serials: BTreeMap<String, String>,
 }

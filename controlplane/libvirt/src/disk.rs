@@ -1,5 +1,6 @@
 //! Attaches, detaches and resizes disks of guests, also while these run.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use virt::connect::Connect;
@@ -15,8 +16,8 @@ const DETACH_WAIT: Duration = Duration::from_secs(20);
 const RECONNECT_S: u32 = 60;
 
 /// Returns the name of the new disk.
-pub fn attach(connection: &Connect, disk: &NewDisk) -> Result<String, Failure> {
-    let guest = existing(connection, &disk.guest)?;
+pub fn attach(connection: &Connect, guest: &str, disk: &NewDisk) -> Result<String, Failure> {
+    let guest = existing(connection, guest)?;
     let present = describe::disks(connection, &guest.get_xml_desc(0)?)?;
     let is_free = |name: &String| present.iter().all(|disk| disk.target != *name);
     let target = match &disk.target {
@@ -29,7 +30,9 @@ pub fn attach(connection: &Connect, disk: &NewDisk) -> Result<String, Failure> {
             .find(is_free)
             .ok_or_else(|| Failure::Other("the guest has no free name for a disk".to_owned()))?,
     };
-    guest.attach_device_flags(&xml(disk, &target), scope(&guest)?)?;
+    let place =
+        Place { children: format!("<target dev='{}' bus='virtio'/>", escape(&target)), ..Place::default() };
+    guest.attach_device_flags(&xml(disk, &place)?, scope(&guest)?)?;
     Ok(target)
 }
 
@@ -83,31 +86,49 @@ fn scope(guest: &Domain) -> Result<u32, Failure> {
     Ok(live | config)
 }
 
-fn xml(disk: &NewDisk, target: &str) -> String {
-    let socket = escape(&disk.socket.to_string_lossy());
-    let is_simple = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    let serial = match disk.serial.as_str() {
-        serial if serial.bytes().all(is_simple) => {
-            format!("<serial>{serial}</serial>")
+/// The parts of a disk's XML that say how the guest sees it.
+#[derive(Default)]
+pub struct Place {
+    pub attributes: String,
+    pub driver_attributes: String,
+    pub children: String,
+}
+
+pub fn xml(
+    disk: &NewDisk,
+    Place { attributes, driver_attributes, children }: &Place,
+) -> Result<String, Failure> {
+    // After an I/O error the guest waits, and is continued when its storage is back.
+    const PAUSING: &str = " cache='none' error_policy='stop' rerror_policy='stop' discard='unmap'";
+    let text = |path: &Path| escape(&path.to_string_lossy());
+    let (kind, options, source) = match &disk.source {
+        Source::File(path) => {
+            ("file", format!("{PAUSING} io='native'"), format!("<source file='{}'/>", text(path)))
         }
-        _ => String::new(),
+        Source::NbdSocket { socket, export } => {
+            let (export, socket) = (escape(export), text(socket));
+            let source = format!(
+                "<source protocol='nbd' name='{export}'><host transport='unix' socket='{socket}'/>\
+                 <reconnect delay='{RECONNECT_S}'/></source>"
+            );
+            ("network", PAUSING.to_owned(), source)
+        }
+        Source::VhostUser(socket) => {
+            let source = format!(
+                "<source type='unix' path='{}'><reconnect enabled='yes' timeout='1'/></source>",
+                text(socket)
+            );
+            ("vhostuser", String::new(), source)
+        }
+        other => return Err(Failure::Other(format!("{other:?} is no source for a new disk"))),
     };
+    let is_simple = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    // With vhost-user, the node tells the guest its serial number.
+    let has_serial = kind != "vhostuser" && disk.serial.bytes().all(is_simple);
+    let serial = if has_serial { format!("<serial>{}</serial>", disk.serial) } else { String::new() };
     let read_only = if disk.is_read_only { "<readonly/>" } else { "" };
-    match disk.export.as_deref().map(escape) {
-        // After an I/O error the guest waits, and is continued when its storage is back.
-        Some(export) => format!(
-            "<disk type='network' device='disk'>\
-             <driver name='qemu' type='raw' cache='none' error_policy='stop' rerror_policy='stop' discard='unmap'/>\
-             <source protocol='nbd' name='{export}'><host transport='unix' socket='{socket}'/>\
-             <reconnect delay='{RECONNECT_S}'/></source>\
-             <target dev='{target}' bus='virtio'/>{serial}{read_only}</disk>",
-            target = escape(target)
-        ),
-        None => format!(
-            "<disk type='vhostuser' device='disk'><driver name='qemu' type='raw'/>\
-             <source type='unix' path='{socket}'><reconnect enabled='yes' timeout='1'/></source>\
-             <target dev='{target}' bus='virtio'/></disk>",
-            target = escape(target)
-        ),
-    }
+    Ok(format!(
+        "<disk type='{kind}' device='disk'{attributes}><driver name='qemu' type='raw'{options}{driver_attributes}/>\
+         {source}{children}{serial}{read_only}</disk>"
+    ))
 }

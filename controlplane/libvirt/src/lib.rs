@@ -15,6 +15,7 @@ use virt::domain::Domain;
 use virt::error::{Error, ErrorNumber};
 use xsan_control_guests::messages::{Answer, Request};
 
+mod bus;
 mod describe;
 mod disk;
 mod freeze;
@@ -103,7 +104,9 @@ fn run(request: Request) -> Result<(), Failure> {
         }
         Request::StartPool { name } => pools::start(connection, &name).and_then(answer),
         Request::RemovePool { name } => pools::remove(connection, &name).and_then(answer),
-        Request::Attach(disk) => answer(disk::attach(connection, &disk)?),
+        Request::Attach { guest, disk } => answer(disk::attach(connection, &guest, &disk)?),
+        Request::VhostFit { guest } => answer(bus::fit(connection, &guest)?),
+        Request::Replace { guest, disks } => bus::replace(connection, &guest, &disks).and_then(answer),
         Request::Detach { guest, target } => disk::detach(connection, &guest, &target).and_then(answer),
         Request::Enlarge { guest, target, source, size_bytes } => {
             disk::enlarge(connection, &guest, &target, &source, size_bytes).and_then(answer)

@@ -8,10 +8,11 @@ use tokio::time::sleep;
 use xsan_common::host::process;
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::clients::is_connected;
-use xsan_control_core::state::command::{ClientOfVolume, Command};
+use xsan_control_core::state::command::{ClientOfVolume, Command, MarkHeaderUnread};
 use xsan_control_guests::Opener;
 use xsan_control_raft::handle::ProposeError;
 use xsan_protocol::feature::FeatureLevel;
+use xsan_protocol::guests::may_be_image;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
 use xsan_protocol::mirrors::MIRROR_OWNER;
@@ -82,6 +83,27 @@ impl LinkServer {
                 all.push(new);
             }
         });
+        Ok(())
+    }
+
+    /// Marks a pool's file whose client may change its header without a report. The file is attached to this node.
+    ///
+    /// The open of a mirror's worker has made its mark already.
+    pub(super) async fn mark_header_unread(
+        &self,
+        open: &WaitingOpen,
+        opener: &Opener,
+        volume: &Volume,
+    ) -> Result<(), ProposeError> {
+        if !opener.is_pool_or_node()
+            && !open.owner.starts_with(MIRROR_OWNER)
+            && volume.snapshot_of.is_none()
+            && may_be_image(&volume.name)
+            && self.handle.state().feature_level() >= FeatureLevel::SAFE_DEFAULTS
+        {
+            let mark = MarkHeaderUnread { volume: volume.id.0 };
+            self.handle.propose_and_apply(Command::MarkHeaderUnread(mark)).await?;
+        }
         Ok(())
     }
 

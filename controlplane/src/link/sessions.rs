@@ -72,9 +72,9 @@ impl WaitingOpen {
         }
     }
 
-    /// Whether the client is a program on this host, and no task. Only such clients have a process.
+    /// Whether the client is a program on this host, and neither a task nor this process. Only clients on this host have a process.
     fn is_local(&self) -> bool {
-        self.pid != 0 && !is_of_work(&self.owner)
+        ![0, std::process::id()].contains(&self.pid) && !is_of_work(&self.owner)
     }
 }
 
@@ -192,6 +192,7 @@ impl LinkServer {
             if let Some(client) = client {
                 self.record_client(&volume, client, attachments).await?;
             }
+            self.mark_header_unread(&open, &opener, &volume).await?;
             Ok(Body::OpenVolumeReply(proto::OpenVolumeReply {
                 volume: Some((&volume).into()),
                 map_version: self.handle.state().version().0,

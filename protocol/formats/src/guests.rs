@@ -1,4 +1,4 @@
-//! Questions about the record of a guest. `guests.proto` declares it. Also the names of the sockets of its disks.
+//! Questions about the record of a guest. `guests.proto` declares it. Also the names of its disks' files and sockets.
 
 use std::fmt;
 use std::path::Path;
@@ -9,6 +9,18 @@ use crate::proto::{GuestMigration, GuestPriority, GuestRecord, GuestSeen, GuestS
 
 /// A guest is started on at most this many hosts, until an operator starts it again.
 const HOSTS_TRIED_MAX: usize = 3;
+
+/// Whether a volume is a file of a pool, and its name allows an image. `.raw`, `.iso` and the disks of Proxmox are always raw.
+pub fn may_be_image(volume: &str) -> bool {
+    let Some((_, file)) = volume.split_once('/').filter(|(_, file)| !file.is_empty()) else { return false };
+    let live_name = file.split('+').next().unwrap_or(file);
+    if Path::new(live_name).extension().is_some_and(|ending| ending == "raw" || ending == "iso") {
+        return false;
+    }
+    let rest =
+        file.strip_prefix("vm-").or(file.strip_prefix("base-")).and_then(|rest| rest.split_once("-disk-"));
+    !rest.is_some_and(|(guest, disk)| guest.parse::<u32>().is_ok() && disk.parse::<u32>().is_ok())
+}
 
 impl GuestRecord {
     /// The entry of `lasting_local` for a guest that libvirt forgets when it stops.

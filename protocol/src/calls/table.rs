@@ -141,6 +141,10 @@ cluster! {
     /// Attaches a volume to a guest on the host of the node that answers.
     AttachDisk: Operator changes Once,
         sdk[attach_disk(request) -> GuestDisk];
+    /// Changes how a guest on the host of the node that answers reaches its disks.
+    SetGuestBus: Operator changes Repeatable,
+        plans[dry_run],
+        sdk[set_guest_bus(request) -> SetGuestBusReply];
     /// Detaches a volume from a guest on the host of the node that answers.
     DetachDisk: Operator changes Once,
         sdk[detach_disk(guest: &str, volume: &str)];

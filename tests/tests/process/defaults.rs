@@ -184,7 +184,7 @@ fn a_local_user_opens_only_what_it_was_given() {
     assert!(!listed.stdout.contains("plugged"), "{listed:?}");
 
     libvirt.define("web", "none").unwrap();
-    cluster.run("vm attach web own").unwrap();
+    cluster.run("vm attach web own --bus nbd").unwrap();
     libvirt.virsh(&["start", "web", "--paused"]).unwrap();
     cluster.run("vm attach web plugged --shared").unwrap();
     let export = format!(

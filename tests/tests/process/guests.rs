@@ -104,7 +104,7 @@ fn guests_use_files_of_a_pool_and_attached_volumes() {
     assert_eq!(volumes, ["xsan-pool/vm1-disk.img", "vm-1"]);
     assert_eq!((&shown[0]["vm"], &shown[0]["node"]), (&"web-7".into(), &"node-001".into()));
     libvirt.define("web-8", "none").unwrap();
-    ok(&cluster, &["vm", "attach", "web-8", "vm-1"]);
+    ok(&cluster, &["vm", "attach", "web-8", "vm-1", "--bus", "nbd"]);
     assert_no_start(libvirt, "web-8", "running guest web-7 at node-001");
     resize(&cluster, &mut guest, "vm-1", "vdb", 272);
     ok(&cluster, &["vm", "detach", "web-7", "vm-1"]);
@@ -162,6 +162,8 @@ fn guests_use_files_of_a_pool_and_attached_volumes() {
     libvirt.define("copy", "vol=xsan-pool/copy.img").unwrap();
     libvirt.define("shared-memory", "none").unwrap();
     ok(&cluster, &["vm", "attach", "shared-memory", "vm-2", "--bus", "vhost-user"]);
+    // The guest boots from the same disk through vhost-user.
+    assert_eq!(cluster.cli_json(&["vm", "set", "copy", "--bus", "vhost-user"]).unwrap()["changed"], true);
     for (name, content) in [("clone", "vda"), ("copy", "later"), ("shared-memory", "vdb")] {
         let mut clone = libvirt.boot(name).unwrap();
         assert_eq!(clone.run("cat /on-disk").unwrap(), content);
@@ -253,7 +255,7 @@ fn a_guest_moves_although_the_data_process_of_its_target_dies() {
     start_rounds(&mut guest, "vdb");
     there.libvirt.define("other", "none").unwrap();
     cluster.create_volume("other", "64MiB", 3).unwrap();
-    cluster.cli_at(1, &["vm", "attach", "other", "other"]).unwrap();
+    cluster.cli_at(1, &["vm", "attach", "other", "other", "--bus", "nbd"]).unwrap();
     let mut other = there.libvirt.boot("other").unwrap();
     start_rounds(&mut other, "vda");
     // A node knows its guests by its data directory, which is the same on real hosts.
@@ -338,7 +340,7 @@ fn a_guest_runs_on_one_host_only() {
     here.libvirt.define("web-7", "none").unwrap();
     there.libvirt.define("web-7", "none").unwrap();
     here.add_disk(&cluster, "web-7", Bus::Nbd, "vda", "64MiB").unwrap();
-    cluster.cli_at(1, &["vm", "attach", "web-7", "nbd"]).unwrap();
+    cluster.cli_at(1, &["vm", "attach", "web-7", "nbd", "--bus", "nbd"]).unwrap();
     let mut guest = here.libvirt.boot("web-7").unwrap();
     start_rounds(&mut guest, "vda");
     assert_no_start(&there.libvirt, "web-7", "running guest web-7 at node-001");

@@ -391,30 +391,65 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     .unwrap();
     let refusal = shell(&cluster, "xsan-cli snapshot create images/text.vmdk@s");
     refusal.refused_with(&[Code::DiskIncomplete], &["data file"]).unwrap();
-    // The record of an overlay ends with its header. A read finds the header that has arrived through plain NBD.
+    run_tool(
+        "qemu-img",
+        ["create", "-f", "qcow2", "-o", &format!("data_file={}", file("data")), &file("tables"), "1M"],
+    )
+    .unwrap();
+    for (data, image) in [("text-flat.vmdk", "text.vmdk"), ("data", "tables")] {
+        cluster.run(&format!("snapshot create images/{data}@s")).unwrap();
+        run_tool("qemu-io", ["-f", "raw", "-c", "write 0 4k", &file(data)]).unwrap();
+        let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback images/{data}@s --yes"));
+        refusal.refused_with(&[Code::DiskIncomplete], &[&format!("file of images/{image}")]).unwrap();
+    }
+    // The record of an overlay ends with its header.
     let roll_back = || shell(&cluster, "xsan-cli snapshot rollback images/base.qed@s --yes");
     let header = cluster.content(0, "images/top.qed", 4096).unwrap();
     run_tool("qemu-img", ["create", "-f", "qed", &file("top.qed"), "1M"]).unwrap();
     roll_back().succeeded().unwrap();
     run_tool("qemu-io", ["-c", "write 0 4k", &file("base.qed")]).unwrap();
+    // Regression: a header that had arrived through plain NBD protected nothing. The client writes it after a check.
     let mut disk = cluster.connect(0, "images/top.qed").unwrap();
+    roll_back().succeeded().unwrap();
+    run_tool("qemu-io", ["-c", "write 0 4k", &file("base.qed")]).unwrap();
     disk.write(0, &header).unwrap();
-    drop(disk);
-    fs::read(file("top.qed")).unwrap();
     roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/top.qed"]).unwrap();
-    // An import, a rename and a clone into the pool make the record too.
+    drop(disk);
+    roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/top.qed"]).unwrap();
+    // An import, a rename and a clone into the pool bring an overlay too.
     fs::copy(file("top.qed"), cluster.directory().join("top.qed")).unwrap();
     cluster.run_in_the_end("volume delete images/top.qed --yes").unwrap();
     let plain = "xsan-cli volume import plain top.qed --format raw --replica-count 1";
     for script in [
         "xsan-cli volume import images/new top.qed --format raw".to_owned(),
         format!("{plain}; xsan-cli volume rename plain images/new"),
+        format!(
+            "{plain}; xsan-cli volume set plain --access exclusive; xsan-cli volume rename plain images/new"
+        ),
         format!("{plain}; xsan-cli snapshot create plain@s; xsan-cli volume clone plain@s images/new"),
     ] {
         shell(&cluster, &script).succeeded().unwrap();
         roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/new"]).unwrap();
         cluster.run_in_the_end("volume delete images/new --yes").unwrap();
     }
+    // A QEMU without libvirt holds its file, and has no record that names the backing file.
+    cluster
+        .run(&format!("volume import images/held {}/top.qed --format raw", cluster.directory().display()))
+        .unwrap();
+    until("the new file", SETTLE_DEADLINE, || {
+        Ok(fs::metadata(file("held")).map_or_else(|error| Look::NotYet(error.to_string()), Look::Done))
+    })
+    .unwrap();
+    let drive = format!("file={},format=raw,if=virtio", file("held"));
+    let options = ["-S", "-m", "16", "-nodefaults", "-display", "none", "-drive", &drive];
+    let qemu = Running::start(Command::new("qemu-system-x86_64").args(options)).unwrap();
+    until("its hold", SETTLE_DEADLINE, || {
+        let info = cluster.run("volume info images/held")?;
+        Ok(if info.contains("(exclusive") { Look::Done(()) } else { Look::NotYet(info) })
+    })
+    .unwrap();
+    roll_back().refused_with(&[Code::DiskIncomplete], &["is the backing file of images/held"]).unwrap();
+    drop(qemu);
     // A guest has written the header of an overlay to its raw disk.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();
     let raw =

@@ -160,6 +160,43 @@ kill $!
 const IDLE: &str = "/usr/bin/virt-install --memory 64 --vcpus 1";
 
 #[test]
+fn one_command_changes_the_disks_of_a_protected_guest_to_vhost_user_and_back() {
+    let lab = Lab::start().unwrap();
+    lab.define("web", IDLE, &["nbd"]).unwrap();
+    let buses = |number| {
+        let list = "xsan-cli vm list | awk '$1 == \"web\" { print $(NF - 3) }' | xargs";
+        lab.run(number, list).unwrap()
+    };
+    let more = "virsh vol-create-as pool image 16M --format qcow2
+        virsh attach-disk web /run/xsan/pools/pool/image vdc --subdriver qcow2 --config
+        virsh dumpxml web | sed '/<memoryBacking>/,/<.memoryBacking>/d' >/tmp/web.xml; virsh define /tmp/web.xml
+        virsh start web; xsan-cli vm protect web";
+    lab.run(1, more).unwrap();
+    let plan = lab.run(1, "xsan-cli vm set web --bus vhost-user --dry-run").unwrap();
+    for part in ["its format is qcow2", "gets shared memory", "block jobs"] {
+        assert!(plan.contains(part), "{plan}");
+    }
+    lab.refuses(1, "xsan-cli vm set web --bus vhost-user", "only while it is shut off");
+    lab.run(1, "virsh destroy web").unwrap();
+    assert_eq!(buses(1), "file nbd file");
+    lab.run(1, "xsan-cli vm set web --bus vhost-user").unwrap();
+    assert!(lab.run(1, "xsan-cli vm set web --bus vhost-user").unwrap().contains("nothing changed"));
+
+    // Another host has no socket yet. The guest now suits vhost-user, so a further disk gets it by itself.
+    lab.run(2, "xsan-cli vm start web --on host-2; xsan-cli vm snapshot web a; virsh destroy web").unwrap();
+    lab.run(2, "xsan-cli volume create --name new --size 16MiB; xsan-cli vm attach web new").unwrap();
+    assert_eq!(buses(2), "vhost-user vhost-user file vhost-user");
+    lab.run(2, "xsan-cli volume create --name gone --size 16MiB; xsan-cli vm attach web gone --target vdz")
+        .unwrap();
+    let back = lab.run(2, "xsan-cli volume delete gone --yes; xsan-cli vm set web --bus file").unwrap();
+    assert!(back.contains("its socket is no volume"), "{back}");
+    lab.run(2, "virsh detach-disk web vdz --config").unwrap();
+    lab.wait_for(3, "xsan-cli vm info web | grep -c vdz", "0").unwrap();
+    lab.run(3, "xsan-cli vm start web --on host-3").unwrap();
+    assert_eq!(buses(3), "file nbd file nbd");
+}
+
+#[test]
 fn a_guest_restarts_once_whatever_happens_to_its_host() {
     let lab = Lab::start().unwrap();
     lab.define("web", IDLE, &["nbd", "vhost-user"]).unwrap();

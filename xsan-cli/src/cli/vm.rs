@@ -1,5 +1,6 @@
 //! `xsan-cli vm`: the guests of libvirt, and their volumes.
 
+mod bus;
 pub mod orders;
 
 use clap::{Subcommand, ValueEnum};
@@ -84,9 +85,9 @@ pub enum VmCommand {
         vm: String,
         /// Name of the volume or snapshot
         volume: String,
-        /// How the virtual machine reaches the volume
-        #[arg(long, value_enum, ignore_case = true, default_value = "nbd")]
-        bus: Bus,
+        /// How the virtual machine reaches the volume. Default: vhost-user if it is shut off, has shared memory and a QEMU after 7.2; else nbd
+        #[arg(long, value_enum, ignore_case = true)]
+        bus: Option<Bus>,
         /// Name of the disk in libvirt, for example vdb. Default: the next free one
         #[arg(long, value_name = "NAME")]
         target: Option<String>,
@@ -94,6 +95,11 @@ pub enum VmCommand {
         #[arg(long)]
         shared: bool,
     },
+    /// Change how a virtual machine on this host reaches its disks. It must be shut off
+    #[command(after_help = "Examples:\n  xsan-cli vm set web-7 --bus vhost-user --dry-run\n  \
+        xsan-cli vm set web-7 --bus file\n\n\
+        vhost-user is the fastest bus. Only raw virtio disks get it, and the virtual machine gets shared memory.")]
+    Set(bus::SetOptions),
     /// Detach a volume from a virtual machine on this host, also while it runs
     #[command(after_help = "Example:\n  xsan-cli vm detach web-7 vm-1\n\nUnmount its file systems first.")]
     Detach {
@@ -201,15 +207,16 @@ pub async fn run(client: &ControlClient, command: VmCommand, as_json: bool) -> R
             let request = AttachDiskRequest {
                 guest: vm.clone(),
                 volume: volume.clone(),
-                bus: bus.name().to_owned(),
+                bus: bus.map_or("", Bus::name).to_owned(),
                 target: target.unwrap_or_default(),
                 shared,
             };
             let disk = client.attach_disk(request).await.about("guest", &vm)?;
             let attached = json!({ "vm": vm, "volume": volume, "target": disk.target, "bus": disk.bus });
-            let text = format!("volume {volume} is disk {} of {vm}", disk.target);
+            let text = format!("volume {volume} is disk {} of {vm}, through {}", disk.target, disk.bus);
             Ok(if as_json { format!("{attached:#}") } else { text })
         }
+        VmCommand::Set(options) => bus::set(client, options, as_json).await,
         VmCommand::Detach { vm, volume } => {
             client.detach_disk(&vm, &volume).await.about("guest", &vm)?;
             let detached = json!({ "vm": vm, "detached": volume });

@@ -8,7 +8,6 @@
 
 use std::path::Path;
 
-use xsan_client::overlay::{may_be_image, note_header};
 use xsan_client::{Change, ClientError, ControlClient, VolumeError, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{BeginTaskRequest, TaskKind, Volume};
@@ -89,12 +88,6 @@ pub async fn import(
                     saved = job.save_content(&format!("{name}{BEFORE}")).await?;
                 }
                 fill(&job, &image, &info, progress).await?;
-                if may_be_image(name) {
-                    let disk = job.open(None).await?;
-                    let noted = note_header(client, name, &disk).await;
-                    disk.close().await;
-                    noted?;
-                }
             }
             Source::Stream(pieces) => volume.size_bytes = fill_from_stream(&job, pieces, progress).await?,
         }

@@ -21,6 +21,7 @@ use xsan_formats::feature::FeatureLevel;
 use xsan_formats::ids::{FencingToken, Incarnation, MapVersion, NodeId, VolumeHandle, VolumeId};
 use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::{Access, Volume};
+use xsan_formats::mirrors::MIRROR_OWNER;
 use xsan_formats::proto::VolumeClient;
 
 use super::command::{Attach, CommandError, Detach, EndOpen, Fence, Open, Reply, SetAccess, TakeOver};
@@ -174,6 +175,10 @@ impl ClusterState {
         if !is_attached {
             self.list_old_tokens(id);
             self.maybe_choose_home(id, node, touched);
+        }
+        // A point may have thousands of files, so their marks get no commands of their own.
+        if owner.starts_with(MIRROR_OWNER) && self.map.volumes[&id].snapshot_of.is_none() {
+            self.mark_unread(id, touched);
         }
         if self.volumes.is_reserved(id) {
             self.reserve(id, false);

@@ -31,7 +31,13 @@ impl ClusterState {
             self.record_earlier_losses(touched);
         }
         let had_layer_records = self.has_layer_records();
+        let had_header_records = self.feature_level() >= FeatureLevel::SAFE_DEFAULTS;
         self.map.feature_level = level;
+        if !had_header_records {
+            Vec::from_iter(self.map.volumes.keys().copied())
+                .into_iter()
+                .for_each(|id| self.mark_unread(id, touched));
+        }
         if self.has_layer_records() && !had_layer_records {
             touched.layers.extend(self.map.layers.keys());
             touched.lineages.extend(self.map.layers.keys().map(|(lineage, _)| *lineage));

@@ -31,6 +31,7 @@ mod former_keys;
 mod group;
 mod group_count;
 pub mod guests;
+mod headers;
 pub mod holds;
 mod homes;
 pub mod image;

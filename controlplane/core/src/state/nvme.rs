@@ -112,6 +112,7 @@ impl ClusterState {
         }
         self.check_may_export(volume, &host, read_only)?;
         let is_migrating = !read_only && self.admit_writing_export(id, &host, new.migrates, touched)?;
+        self.mark_unread(id, touched);
         let volume = &self.map.volumes[&id];
         if let Some(old) = old {
             let number = if old.was_writable {
@@ -232,6 +233,7 @@ impl ClusterState {
     }
 
     pub(super) fn remove_export(&mut self, id: VolumeId, host: u32, touched: &mut Touched) {
+        self.mark_unread(id, touched);
         self.change_host(host, touched).volumes.retain(|other| *other != id.0);
         let namespace = self.change_namespace(id, touched);
         namespace.exports.retain(|export| export.host != host);

@@ -14,7 +14,7 @@ use xsan_formats::map::Volume;
 use xsan_formats::proto::{self, FileResize};
 use xsan_formats::units::SECTOR_SIZE;
 
-use super::command::{NewVolume, Reply, ServePool, SetBackingFile};
+use super::command::{NewVolume, Reply, ServePool};
 use super::error::StateError;
 use super::uses::Intent;
 use super::{ClusterState, Touched, check_name};
@@ -158,31 +158,6 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// The volumes whose headers name this file as their backing file.
-    pub fn overlays_on<'a>(&'a self, file: &'a Volume) -> impl Iterator<Item = &'a Volume> {
-        let volumes = self.volumes.built_on(&file.name).map(|id| &self.map.volumes[&id]);
-        volumes.filter(|one| one.snapshot_of.is_none() && !self.volumes.is_retired(one.id))
-    }
-
-    pub(super) fn set_backing_file(
-        &mut self,
-        set: &SetBackingFile,
-        touched: &mut Touched,
-    ) -> Result<Reply, StateError> {
-        let id = self.changeable(VolumeId(set.volume))?.id;
-        self.note_backing_file(id, &set.file, touched);
-        Ok(Reply::Done)
-    }
-
-    /// A name that is too long for a volume counts as no backing file.
-    pub(super) fn note_backing_file(&mut self, id: VolumeId, file: &str, touched: &mut Touched) {
-        let file = if file.len() <= NAME_BYTES_MAX { file } else { "" };
-        if self.feature_level() >= FeatureLevel::SAFE_DEFAULTS && self.volumes.backing_file(id) != file {
-            self.volumes.set_backing_file(id, file);
-            touched.volumes.insert(id);
-        }
-    }
-
     /// Changes the size of a file for a program that has it open.
     pub(super) fn resize_file(
         &mut self,
@@ -193,13 +168,13 @@ impl ClusterState {
         let volume = self.map.volumes.get(&id).ok_or(StateError::VolumeIdNotFound { id })?.clone();
         let shrinker = (resize.kind() == FileResize::Shrink).then_some(resize.run);
         let own = self.volumes.ahead(id).filter(|ahead| ahead.token == resize.token);
-        if let Some(ahead) = own.filter(|_| resize.kind() == FileResize::Settle) {
+        if let Some(ahead) = own.filter(|_| resize.kind() == FileResize::Exact) {
             // No client has used the rest, so it needs neither an erasure nor a closed volume.
             let sectors = resize.size_bytes.min(volume.size_bytes).next_multiple_of(SECTOR_SIZE.into());
             self.map.volumes[&id].size_bytes = sectors.max(ahead.least_bytes);
             self.volumes.set_ahead(id, None, touched);
             return Ok(Reply::Volume(Box::new(self.map.volumes[&id].clone())));
-        } else if resize.kind() == FileResize::Settle && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
+        } else if resize.kind() == FileResize::Exact && self.feature_level() >= FeatureLevel::SAFE_DEFAULTS {
             return Ok(Reply::Volume(Box::new(volume)));
         }
         // Another host may have made the file larger meanwhile. That host must not take this part back.

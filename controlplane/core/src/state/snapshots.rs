@@ -228,7 +228,7 @@ impl ClusterState {
                 ..VolumePrivate::default()
             },
         );
-        self.volumes.copy_backing_file(of, id);
+        self.volumes.copy_header(of, id);
         self.tasks.on_snapshot_taken(request, id);
         self.on_file_snapshot_taken(of, touched);
         touched.volumes.insert(id);
@@ -317,7 +317,8 @@ impl ClusterState {
         };
         self.volumes.insert(id, own);
         self.volumes.set_earlier(id, self.volumes.earlier(origin).cloned());
-        self.volumes.copy_backing_file(VolumeId(new.snapshot), id);
+        self.volumes.copy_header(VolumeId(new.snapshot), id);
+        self.on_content_renamed(id, &self.map.volumes[&origin].name.clone(), touched);
         touched.volumes.insert(id);
         Ok(volume)
     }
@@ -362,7 +363,7 @@ impl ClusterState {
         // A guest on a host that was cut off must not continue with other content.
         self.locks.clear(volume);
         self.volumes.edit(volume).ends_clean = self.volumes.ends_clean(id);
-        self.volumes.copy_backing_file(id, volume);
+        self.volumes.copy_header(id, volume);
         self.volumes.set_ahead(volume, None, touched);
         self.tasks.on_rolled_back(volume);
         self.note_drop(touched);

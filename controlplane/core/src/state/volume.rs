@@ -469,10 +469,11 @@ impl ClusterState {
             self.map.volumes.insert(snapshot.id, snapshot);
         }
         let mut volume = self.map.volumes[&id].clone();
-        name.clone_into(&mut volume.name);
+        let old_name = std::mem::replace(&mut volume.name, name.to_owned());
         volume.has_id_serial = self.has_id_serials();
         touched.volumes.insert(id);
         self.map.volumes.insert(id, volume.clone());
+        self.on_content_renamed(id, &old_name, touched);
         volume
     }
 

@@ -147,7 +147,7 @@ impl File {
     ) -> Result<Option<FileLock>, Errno> {
         if request.action == LockAction::Unlock && self.opener.is_some() {
             // The next owner may append on another host.
-            self.settle_soon().await;
+            self.make_exact_soon().await;
         }
         let refusing = self.volume.locks.change(&self.holder, request, waiting).await?;
         if let Some(handle) = self.holder.handle.filter(|_| refusing.is_none()) {
@@ -162,7 +162,7 @@ impl File {
     pub async fn end_process(&self, owner: u64) {
         // A child closes the files of its parent before it runs a program, and must not wait for the cluster then.
         if self.opener.is_some_and(|opener| !signals::is_of_another_process(opener)) {
-            self.settle_soon().await;
+            self.make_exact_soon().await;
         }
         self.volume.locks.end_process(owner).await;
     }
@@ -325,14 +325,11 @@ impl File {
             }
             let whole = (whole_sectors(end) - from) as u32;
             match self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await {
-                // The file may have settled on another host.
+                // Another host may have ended its growth ahead.
                 Err(libc::EINVAL) => end = Box::pin(self.size_below(end)).await?,
                 data => break data?,
             }
         };
-        if offset == 0 {
-            Box::pin(self.on_header_read(&data)).await?;
-        }
         let wanted = &data[(offset - from) as usize..(end - from) as usize];
         Ok(if wanted.len() == data.len() { data } else { wanted.to_vec().into() })
     }

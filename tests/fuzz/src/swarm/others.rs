@@ -35,7 +35,12 @@ fn of_defaults(own: &mut History) -> Option<Command> {
         1 => Command::GrowVolume(GrowVolume { volume }),
         2 if own.coin() => {
             let file = if own.coin() { own.volume()?.name } else { String::new() };
-            Command::SetBackingFile(proto::command::SetBackingFile { volume, file })
+            match own.coin() {
+                true => Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume }),
+                false => {
+                    Command::SetBackingFile(proto::command::SetBackingFile { volume, file, unread_since: 0 })
+                }
+            }
         }
         _ => Command::RetireVolume(RetireVolume { volume, unix_ms: sample::NOW_UNIX_MS }),
     })

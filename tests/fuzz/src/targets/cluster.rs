@@ -230,7 +230,12 @@ pub fn commands() -> Vec<Command> {
             size_bytes: 2 << 30,
             allow_shrink: false,
         }),
-        Command::SetBackingFile(proto::command::SetBackingFile { volume: 2, file: "pool/base".to_owned() }),
+        Command::SetBackingFile(proto::command::SetBackingFile {
+            volume: 2,
+            file: "pool/base".to_owned(),
+            unread_since: 0,
+        }),
+        Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume: 2 }),
         Command::RetireVolume(proto::command::RetireVolume { volume: 2, unix_ms: 2 }),
         Command::DeleteVolume(DeleteVolume { volume: 2 }),
         Command::RenameVolume(RenameVolume { volume: 2, name: "db-2".to_owned() }),

@@ -115,6 +115,15 @@ fn an_overlay_without_its_backing_file_is_reported() {
     in_the_end(a, "mirror remove all --pool tpl");
     sites.sync(0, "all").unwrap();
     b.wait_finding("COPY_INCOMPLETE", "all", true).unwrap();
+
+    // After a failover, the overlay protects its template at this site too.
+    in_the_end(a, "mirror add all --pool tpl");
+    sites.sync(0, "all").unwrap();
+    ok(b, "mirror promote all");
+    ok(b, "snapshot create tpl/gold@s");
+    b.fill(0, "tpl/gold", PAGE, 3).unwrap();
+    let refusal = b.cli(&["snapshot", "rollback", "tpl/gold@s", "--yes"]).unwrap();
+    refusal.refused_with(&[Code::DiskIncomplete], &["backing file of vms/linked"]).unwrap();
 }
 
 /// Regression: a template of 16 MiB and six clones of it arrived as 112 MiB.

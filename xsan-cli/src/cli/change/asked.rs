@@ -80,7 +80,10 @@ pub async fn differences(
             json!({ "volume": volume_name, "overcommit_percent": overcommit })
         }
         Command::Vm { command: VmCommand::Attach { volume, bus, target, shared, .. } } => {
-            let mut found = compare_given(present, json!({ "bus": bus.name(), "target": target }));
+            let mut found = compare_given(
+                present,
+                json!({ "bus": bus.map(crate::cli::vm::Bus::name), "target": target }),
+            );
             if *shared && !volume.contains('@') {
                 let access = client.get_volume(volume).await?.volume.unwrap_or_default().access();
                 found.extend(

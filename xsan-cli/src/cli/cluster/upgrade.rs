@@ -1,21 +1,16 @@
 //! `xsan-cli cluster upgrade`: shows which nodes support the new release, and finishes an upgrade.
 
 use clap::Subcommand;
-use futures::{StreamExt, stream};
 use serde_json::json;
-use xsan_client::overlay::{may_be_image, note_header};
+use xsan_client::ControlClient;
 use xsan_client::view::cluster::{UpgradeView, levels, supports};
 use xsan_client::view::json;
-use xsan_client::{ControlClient, OpenVolume};
-use xsan_common::logging::output::note;
 use xsan_protocol::feature::FeatureLevel;
 use xsan_protocol::policy::Locality;
-use xsan_protocol::proto::{Access, ClusterStatusReply, NodeStatus, Volume};
+use xsan_protocol::proto::{ClusterStatusReply, NodeStatus};
 
 use crate::failure::Failure;
 use crate::text::{Number, Text, table};
-
-const HEADERS_AT_ONCE: usize = 32;
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub enum UpgradeCommand {
@@ -39,9 +34,6 @@ pub async fn run(client: &ControlClient, command: UpgradeCommand, as_json: bool)
         }
         UpgradeCommand::Finish { stay_open } => {
             let level = client.finish_upgrade_with(stay_open).await?;
-            if FeatureLevel::from_message(level) >= FeatureLevel::SAFE_DEFAULTS {
-                record_overlays(client).await?;
-            }
             let done = json!({ "feature_level": level });
             Ok(if as_json {
                 format!("{done:#}")
@@ -51,35 +43,6 @@ pub async fn run(client: &ControlClient, command: UpgradeCommand, as_json: bool)
             })
         }
     }
-}
-
-/// Records the backing files of the overlays that earlier releases have written. The records of guests name their own.
-async fn record_overlays(client: &ControlClient) -> Result<(), Failure> {
-    for parent in client.list_pool("", "").await?.parents {
-        let pool = client.list_pool(&parent.libvirt_pool, "").await?;
-        // An open would choose the home of a new file, and would replace the owner of an exclusive one.
-        let files = pool.files.iter().filter(|file| {
-            let is_new = pool.allocated_bytes.get(&file.id) == Some(&0) && file.cloned_from == 0;
-            let is_idle = file.attached_nodes.is_empty() && file.access() != Access::Exclusive;
-            may_be_image(&file.name) && is_idle && !is_new
-        });
-        let record = |file: &Volume| {
-            let name = file.name.clone();
-            async move {
-                let noted = async {
-                    let disk = OpenVolume::open(client, &name).await?;
-                    let noted = note_header(client, &name, &disk).await;
-                    disk.close().await;
-                    noted
-                };
-                if let Err(error) = noted.await {
-                    note(format_args!("warning: {error}; if it is an overlay, run this command again later"));
-                }
-            }
-        };
-        stream::iter(files).for_each_concurrent(HEADERS_AT_ONCE, record).await;
-    }
-    Ok(())
 }
 
 /// Only new clusters have homes by default.

@@ -144,7 +144,6 @@ impl ClusterState {
         transfer.sent_bytes = transfer.sent_bytes.saturating_add(report.sent_bytes);
         transfer.differing.extend(place.index.checked_sub(1).filter(|_| report.differs));
         let (content, is_complete) = (transfer.content(), transfer.is_complete());
-        let mut overlay = None;
         if let Some(Backing { path, file }) = report.backing.as_ref().filter(|_| self.keeps_whole())
             && let Some((item, _)) =
                 place.index.checked_sub(1).and_then(|at| content.parts().nth(at as usize))
@@ -154,7 +153,6 @@ impl ClusterState {
             let members = edit.mirror.members.iter_mut().filter(|member| member.id == id);
             for member in members {
                 member.backing = (!path.is_empty()).then(|| new.clone());
-                overlay = member.volumes.first().map(|volume| (VolumeId(*volume), file));
             }
         }
         if is_complete {
@@ -162,9 +160,6 @@ impl ClusterState {
             self.maybe_end_verification(edit);
         } else if self.maybe_fork(edit)? {
             self.fence_worker(edit);
-        }
-        if let Some((volume, file)) = overlay {
-            self.note_backing_file(volume, file, edit.touched);
         }
         Ok(())
     }

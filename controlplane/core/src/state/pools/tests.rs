@@ -85,10 +85,12 @@ fn a_pool_exists_as_long_as_it_has_files() {
 
 #[test]
 fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
-    use crate::state::command::{CloneSnapshot, EndSnapshot, NewSnapshots, RollBack};
+    use crate::state::command::{CloneSnapshot, EndSnapshot, NewSnapshots, RollBack, SetBackingFile};
     let (mut state, _) = cluster();
     let [base, top] = ["pool/base", "pool/top"].map(|name| create(&mut state, name, 0).unwrap());
-    let set = |file: &str| Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into() });
+    let set = |file: &str| {
+        Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into(), unread_since: 0 })
+    };
     let overlays = |state: &ClusterState| {
         Vec::from_iter(state.overlays_on(&state.map.volumes[&base]).map(|one| one.name.clone()))
     };
@@ -115,6 +117,41 @@ fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
 }
 
 #[test]
+fn a_header_stays_unread_until_a_read_that_nothing_has_overtaken() {
+    use crate::state::command::{MarkHeaderUnread, RaiseFeatureLevel, RenameVolume, SetBackingFile};
+    let (mut state, _) = cluster();
+    let [top, raw, _empty] =
+        ["pool/top", "pool/disk.raw", "pool/empty"].map(|name| create(&mut state, name, 0).unwrap());
+    for id in [top, raw] {
+        state.volumes.edit(id).is_unopened = false;
+    }
+    let unread = |state: &ClusterState| Vec::from_iter(state.unread_files().map(|one| one.name.clone()));
+    let set = |file: &str, unread_since| {
+        Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into(), unread_since })
+    };
+    let nodes = Vec::from_iter(state.map.nodes.keys().map(|node| node.0));
+    let level = FeatureLevel::SAFE_DEFAULTS.to_message();
+    apply(&mut state, Command::RaiseFeatureLevel(RaiseFeatureLevel { level, nodes })).unwrap();
+    assert_eq!(unread(&state), ["pool/top"], "an earlier release may have written it");
+
+    for later in [Command::MarkHeaderUnread(MarkHeaderUnread { volume: top.0 }), set("pool/new", 0)] {
+        let mark = state.volumes.unread_since(top);
+        apply(&mut state, later).unwrap();
+        apply(&mut state, set("pool/old", mark)).unwrap();
+        assert_eq!(unread(&state), ["pool/top"]);
+        assert_ne!(state.volumes.backing_file(top), "pool/old");
+    }
+    let mark = state.volumes.unread_since(top);
+    apply(&mut state, set("pool/base", mark)).unwrap();
+    assert_eq!((unread(&state).len(), state.volumes.backing_file(top)), (0, "pool/base"));
+
+    for (id, name) in [(top, "pool/renamed"), (raw, "pool/disk.qcow2")] {
+        apply(&mut state, Command::RenameVolume(RenameVolume { volume: id.0, name: name.into() })).unwrap();
+    }
+    assert_eq!(unread(&state), ["pool/disk.qcow2"]);
+}
+
+#[test]
 fn only_the_writer_that_is_ahead_takes_the_rest_back() {
     const MIB: u64 = 1 << 20;
     let (mut state, parent) = cluster();
@@ -131,13 +168,13 @@ fn only_the_writer_that_is_ahead_takes_the_rest_back() {
     state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
     state.volumes.edit(file).ends_clean = true;
     assert_eq!(resize(&mut state, FileResize::Grow, 2, 7), (6, true));
-    assert_eq!(resize(&mut state, FileResize::Settle, 3, 8), (6, true));
-    assert_eq!(resize(&mut state, FileResize::Settle, 3, 7), (3, false));
+    assert_eq!(resize(&mut state, FileResize::Exact, 3, 8), (6, true));
+    assert_eq!(resize(&mut state, FileResize::Exact, 3, 7), (3, false));
     assert!(state.volumes.has_grown(file), "guests keep the size of their disk");
     assert_eq!(resize(&mut state, FileResize::Grow, 4, 9), (8, true));
-    assert_eq!(resize(&mut state, FileResize::Settle, 3, 7), (8, true), "a late copy of the request");
+    assert_eq!(resize(&mut state, FileResize::Exact, 3, 7), (8, true), "a late copy of the request");
     assert_eq!(resize(&mut state, FileResize::Grow, 6, 0), (8, false), "another host writes");
-    assert_eq!(resize(&mut state, FileResize::Settle, 5, 9), (8, false));
+    assert_eq!(resize(&mut state, FileResize::Exact, 5, 9), (8, false));
     assert_eq!(resize(&mut state, FileResize::Grow, 92, 5), (93, true), "most of the pool stays free");
     assert_eq!(resize(&mut state, FileResize::Grow, 100, 5), (100, false));
 }

@@ -162,7 +162,12 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::SetWrittenCount(proto::command::SetWrittenCount { node: 1, replica_count: 3 }),
         Command::GrowVolume(proto::command::GrowVolume { volume: 1 }),
-        Command::SetBackingFile(proto::command::SetBackingFile { volume: 1, file: "p/base".into() }),
+        Command::SetBackingFile(proto::command::SetBackingFile {
+            volume: 1,
+            file: "p/base".into(),
+            unread_since: 9,
+        }),
+        Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume: 1 }),
         Command::SetClientAddresses(proto::command::SetClientAddresses {
             node: 1,
             addresses: vec!["10.1.0.1".into()],

@@ -64,6 +64,8 @@ pub struct Properties {
     /// The backing file of each overlay, and of each snapshot of one. It is a name, because a header has a name too.
     backing_files: OrdMap<VolumeId, String>,
     by_backing_file: OrdSet<(String, VolumeId)>,
+    /// The files and snapshots whose headers may differ from `backing_files`, each with the map version of that mark.
+    unread: OrdMap<VolumeId, u64>,
 }
 
 impl Properties {
@@ -163,11 +165,28 @@ impl Properties {
         }
     }
 
-    /// Follows content that `to` gets from `from`. A snapshot of an earlier release has no record, and changes nothing.
-    pub(in crate::state) fn copy_backing_file(&mut self, from: VolumeId, to: VolumeId) {
-        if let Some(file) = self.backing_files.get(&from).cloned() {
-            self.set_backing_file(to, &file);
-        }
+    /// The mark of a header that may differ from its record. 0: the record is up to date.
+    pub fn unread_since(&self, id: VolumeId) -> u64 {
+        self.unread.get(&id).copied().unwrap_or_default()
+    }
+
+    pub(in crate::state) fn unread(&self) -> impl Iterator<Item = VolumeId> {
+        self.unread.keys().copied()
+    }
+
+    /// The caller touches the volume.
+    pub(in crate::state) fn set_unread_since(&mut self, id: VolumeId, mark: u64) {
+        match mark {
+            0 => self.unread.remove(&id),
+            _ => self.unread.insert(id, mark),
+        };
+    }
+
+    /// Gives `to` what is known about the header of `from`, whose content it gets.
+    pub(in crate::state) fn copy_header(&mut self, from: VolumeId, to: VolumeId) {
+        let file = self.backing_file(from).to_owned();
+        self.set_backing_file(to, &file);
+        self.set_unread_since(to, self.unread_since(from));
     }
 
     pub(in crate::state) fn ends_clean(&self, id: VolumeId) -> bool {
@@ -237,6 +256,7 @@ impl Properties {
         self.earlier.remove(&id);
         self.retired.remove(&id);
         self.set_backing_file(id, "");
+        self.unread.remove(&id);
     }
 
     /// This part's fields of a volume's record.
@@ -262,6 +282,7 @@ impl Properties {
             accepted_losses: own.accepted_losses,
             taken_as: own.taken_as,
             backing_file: self.backing_file(id).to_owned(),
+            unread_since: self.unread_since(id),
             earlier: self.earlier(id).cloned(),
             is_retired: self.is_retired(id),
             ..VolumeRecord::default()
@@ -292,6 +313,7 @@ impl Properties {
         self.insert(id, own);
         self.set_earlier(id, record.earlier.clone());
         self.set_backing_file(id, &record.backing_file);
+        self.set_unread_since(id, record.unread_since);
         self.set_retired(id, record.is_retired, &mut Touched::default());
     }
 
@@ -311,8 +333,8 @@ impl Properties {
         };
         rule("a volume is never behind its file", self.records.iter().all(covers))?;
         rule(
-            "only volumes have backing files",
-            self.backing_files.keys().all(|id| map.volumes.get(id).is_some()),
+            "only volumes have headers",
+            self.backing_files.keys().chain(self.unread.keys()).all(|id| map.volumes.get(id).is_some()),
         )?;
         let is_moving = |id| {
             let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));

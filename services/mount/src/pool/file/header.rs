@@ -11,18 +11,6 @@ impl File {
         self.volume.names.name_of(self.volume.ino).is_ok_and(|name| may_be_image(&name))
     }
 
-    /// Reports an overlay that a client of NBD has written. libvirt reads each header when it refreshes a pool.
-    ///
-    /// A read never ends a record: another host may have written a header since.
-    pub(super) async fn on_header_read(&self, start: &[u8]) -> Result<(), Errno> {
-        let Some(path) = any_backing_of(start).filter(|_| self.may_be_image()) else { return Ok(()) };
-        let mut reported = self.volume.backing.lock().await;
-        if reported.is_none() {
-            *reported = self.volume.names.note_backing_file(self.volume.ino, &path).await?.then_some(path);
-        }
-        Ok(())
-    }
-
     /// Reads the header again, because a program may write it in parts.
     pub(super) async fn on_header_changed(&self) -> Result<(), Errno> {
         if !self.may_be_image() {
