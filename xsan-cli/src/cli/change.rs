@@ -92,7 +92,7 @@ const CHANGES: &[(Thing, Verb, &[&str])] = &[
     (Thing::Guest, Verb::Set, &["vm protect", "vm unprotect"]),
     (Thing::GuestSnapshot, Verb::Create, &["vm snapshot"]),
     (Thing::Disk, Verb::Create, &["vm attach"]),
-    (Thing::Other, Verb::Write, &["vm set"]),
+    (Thing::Buses, Verb::Set, &["vm set"]),
     (Thing::Disk, Verb::Delete, &["vm detach"]),
     (Thing::Node, Verb::Set, &["node maintenance", "node vote"]),
     (Thing::Node, Verb::Release, &["node remove"]),

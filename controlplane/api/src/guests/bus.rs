@@ -40,7 +40,7 @@ pub(super) async fn other_vhost_guest(context: &Context, volume: &Volume) -> Opt
     guests.find(|other| other.disks.iter().any(is_same)).map(|other| other.name)
 }
 
-/// Whether a new disk gets vhost-user when nobody has chosen a bus.
+/// Whether a new disk gets vhost-user when the request names no bus.
 pub(super) async fn suits_vhost(context: &Context, guest: &Guest, volume: &Volume) -> Result<bool, ApiError> {
     if guest.state != State::ShutOff || guest.has_saved_memory || volume.snapshot_of.is_some() {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! Keeps the records of backing files: takes the reports of pools, and reads the headers that nobody has reported.
+//! Keeps the records of backing files: takes the reports of pools, and reads the headers that are marked as unread.
 //!
 //! `xsan_control_core::state::headers` has the rules.
 

@@ -48,6 +48,8 @@ pub enum Thing {
     MirrorPoint,
     Pool,
     Guest,
+    /// The buses of all disks of a guest.
+    Buses,
     GuestSnapshot,
     Disk,
     Node,
@@ -83,7 +85,7 @@ impl Thing {
             }
             Self::MirrorPoint => ("in mirror {}, point {}", &["name", "point"]),
             Self::Pool => ("libvirt pool {}", &["pool_name"]),
-            Self::Guest => ("guest {}", &["vm"]),
+            Self::Guest | Self::Buses => ("guest {}", &["vm"]),
             Self::GuestSnapshot => ("for guest {}, snapshot {}", &["vm", "name"]),
             Self::Disk => ("in guest {}, disk {}", &["vm", "volume"]),
             Self::Node => ("node {}", &["id"]),
@@ -312,6 +314,10 @@ impl Change<'_> {
             Thing::Guest => {
                 let status = client.get_guest(name).await?.status.unwrap_or_default();
                 Some(State::new((), (status.is_protected, status.priority, status.apart_from)))
+            }
+            Thing::Buses => {
+                let buses = disks(client, name).await?.into_iter().map(|disk| (disk.target, disk.bus));
+                Some(State::new((), Vec::from_iter(buses)))
             }
             Thing::Disk => disks(client, name).await?.iter().find(|disk| disk.volume == second).map(|disk| {
                 State::new(

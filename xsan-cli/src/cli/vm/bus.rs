@@ -5,7 +5,6 @@ use serde_json::json;
 use xsan_client::ControlClient;
 use xsan_protocol::proto::{DiskBusChange, GuestBus, SetGuestBusRequest};
 
-use crate::cli::change;
 use crate::failure::{About, Failure};
 use crate::text::{Text, table};
 
@@ -67,5 +66,5 @@ pub async fn set(
     ] {
         text.extend(holds.then(|| format!("\n{line}")));
     }
-    Ok(change::reported(view, text, differs && !dry_run, as_json))
+    Ok(if as_json { format!("{view:#}") } else { text })
 }

@@ -120,11 +120,9 @@ fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
 fn a_header_stays_unread_until_a_read_that_nothing_has_overtaken() {
     use crate::state::command::{MarkHeaderUnread, RaiseFeatureLevel, RenameVolume, SetBackingFile};
     let (mut state, _) = cluster();
-    let [top, raw, _empty] =
+    let [top, raw, empty] =
         ["pool/top", "pool/disk.raw", "pool/empty"].map(|name| create(&mut state, name, 0).unwrap());
-    for id in [top, raw] {
-        state.volumes.edit(id).is_unopened = false;
-    }
+    state.volumes.edit(empty).is_unopened = true;
     let unread = |state: &ClusterState| Vec::from_iter(state.unread_files().map(|one| one.name.clone()));
     let set = |file: &str, unread_since| {
         Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into(), unread_since })
