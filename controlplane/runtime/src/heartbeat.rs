@@ -131,7 +131,7 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    /// Sends beats at intervals, and at once when the state of the data process changes. Never returns.
+    /// Sends beats at intervals, and at once when the state of the data process changes or a link breaks. Never returns.
     pub async fn send(self) {
         let mut ticks = tokio::time::interval(self.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -140,6 +140,7 @@ impl Heartbeats {
                 _ = ticks.tick() => {}
                 () = self.link.changed() => {}
                 () = self.keys.agreed() => {}
+                () = self.probes.found_broken() => {}
             }
             self.beat().await;
         }

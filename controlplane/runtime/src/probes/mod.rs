@@ -65,6 +65,7 @@ struct Shared {
     cluster: u64,
     inner: Mutex<Inner>,
     has_outcome: Notify,
+    has_verdict: Notify,
 }
 
 #[derive(Default)]
@@ -80,8 +81,8 @@ struct Inner {
 
 impl Probes {
     pub fn new(handle: RaftHandle, addresses: Addresses, socket: Weak<UdpSocket>, cluster: u64) -> Self {
-        let (inner, has_outcome) = Default::default();
-        Self(Arc::new(Shared { handle, addresses, socket, cluster, inner, has_outcome }))
+        let (inner, has_outcome, has_verdict) = Default::default();
+        Self(Arc::new(Shared { handle, addresses, socket, cluster, inner, has_outcome, has_verdict }))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -92,6 +93,7 @@ impl Probes {
     pub async fn run(self, leader: Arc<Leader>, link: Arc<Link>, meta: Meta) {
         let mut ticks = tokio::time::interval(PROBE_TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut broken_count = 0;
         loop {
             ticks.tick().await;
             let (state, accused) = (self.0.handle.state(), leader.accused(now()));
@@ -111,7 +113,16 @@ impl Probes {
             for target in inner.prober.due(begun, &state, self.0.handle.node()) {
                 self.start(target, begun);
             }
+            let before = std::mem::replace(&mut broken_count, inner.prober.broken().count());
+            if broken_count > before {
+                self.0.has_verdict.notify_one();
+            }
         }
+    }
+
+    /// Waits until a further port counts as broken. Clients stall until the leader hears of it.
+    pub async fn found_broken(&self) {
+        self.0.has_verdict.notified().await;
     }
 
     fn start(&self, target: Target, begun: BootTime) {
