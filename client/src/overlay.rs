@@ -2,6 +2,7 @@
 //!
 //! A guest can write any header to a raw disk. So a name from here may select a further volume, but never a file of a host.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -102,19 +103,16 @@ fn other_backing_of(head: &[u8]) -> Option<String> {
     Some(text.split_once("parentFileNameHint")?.1.split('"').nth(1).unwrap_or_default().to_owned())
 }
 
-async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
+/// The bytes of an open volume that may be the header of an image.
+pub async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
     match disk.size_bytes().min(HEAD_BYTES) {
         0 => Ok(Vec::new()),
         bytes => disk.read(0, bytes as usize).await,
     }
 }
 
-/// The data file of a qcow2 image, or the first extent of a VMDK that is only text.
+/// The data file of a qcow2 image.
 fn data_file_of(head: &[u8]) -> Option<String> {
-    if head.starts_with(VMDK_TEXT) {
-        let text = String::from_utf8_lossy(head);
-        return Some(text.lines().find(|line| line.starts_with("RW "))?.split('"').nth(1)?.to_owned());
-    }
     let number = |at: usize| Some(u32::from_be_bytes(*head.get(at..)?.first_chunk()?) as usize);
     // Extensions follow the header. Each has a type, a length, and data that is padded to 8 bytes.
     let next = |at: &usize| Some(at + 8 + number(at + 4)?.next_multiple_of(8));
@@ -123,15 +121,19 @@ fn data_file_of(head: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(head.get(at + 8..)?.get(..number(at + 4)?)?).into_owned())
 }
 
-/// The name of the backing file in qcow2, QED or VMDK. Without one, the name of its data file.
-pub fn any_backing_of(start: &[u8]) -> Option<String> {
-    let head = &start[..start.len().min(HEAD_BYTES as usize)];
-    backing_of(head).or_else(|| other_backing_of(head)).or_else(|| data_file_of(head))
+/// The extents of a VMDK that is only text.
+fn extents_of(head: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(head.strip_prefix(VMDK_TEXT).unwrap_or_default());
+    let extents = text.lines().filter(|line| line.starts_with("RW ") || line.starts_with("RDONLY "));
+    extents.filter_map(|line| Some(line.split('"').nth(1)?.to_owned())).collect()
 }
 
-/// The name of the backing file of an open volume. Empty: it is no overlay.
-pub async fn read_backing(disk: &impl Readable) -> Result<String, VolumeError> {
-    Ok(any_backing_of(&head_of(disk).await?).unwrap_or_default())
+/// The paths of all files that the header of a qcow2, QED or VMDK image names: its backing file and its data files.
+pub fn paths_in_header(start: &[u8]) -> BTreeSet<String> {
+    let head = &start[..start.len().min(HEAD_BYTES as usize)];
+    let single = [backing_of(head), other_backing_of(head), data_file_of(head)];
+    let names = single.into_iter().flatten().chain(extents_of(head));
+    names.map(|name| path_in(&name)).filter(|path| !path.is_empty()).collect()
 }
 
 /// Reads the header of a volume.
@@ -221,6 +223,14 @@ mod tests {
         ] {
             assert_eq!(path_in(name), "p/t", "{name}");
         }
+    }
+
+    #[test]
+    fn a_header_names_all_its_files() {
+        let text =
+            "# Disk DescriptorFile\nparentFileNameHint=\"base\"\nRW 8 SPARSE \"one\"\nRW 8 SPARSE \"two\"\n";
+        assert_eq!(paths_in_header(text.as_bytes()), ["base", "one", "two"].map(str::to_owned).into());
+        assert!(paths_in_header(&text.as_bytes()[1..]).is_empty());
     }
 
     #[test]

@@ -17,7 +17,7 @@ use xsan_protocol::map::Volume;
 
 use super::Context;
 use super::error::ApiError;
-pub(crate) use headers::note_backing_file;
+pub(crate) use headers::note_header;
 pub(crate) use templates::check_roll_back;
 
 const ALONE: &str = "if you know that its other files are unchanged, give xsan-cli the option --alone";

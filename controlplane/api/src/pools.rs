@@ -25,7 +25,7 @@ handlers! {
     SetFileOwner => |node, r| set_owner(node, r).await;
     ResizeFile => |node, r| resize_file(node, r).await;
     UseFile => |node, r| use_file(node, r).await;
-    NoteBackingFile => |node, r| crate::overlays::note_backing_file(node, r).await;
+    NoteHeader => |node, r| crate::overlays::note_header(node, r).await;
 }
 
 pub async fn serve(context: &Context, request: proto::ServePoolRequest) -> Result<proto::Volume, ApiError> {

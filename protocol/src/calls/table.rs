@@ -131,10 +131,10 @@ cluster! {
     /// Returns the run of the guest that the process is, or 0.
     UseFile: Operator other Repeatable, needs HOLDS "guests hold their files",
         sdk[use_file(request) -> u64 = run];
-    /// Records the backing file that the header of a pool's file names. Pools do this for their writes.
-    NoteBackingFile: Tenant other Repeatable, needs SAFE_DEFAULTS "backing files are recorded",
+    /// Records the other files that the header of a pool's file names. Pools do this for their writes.
+    NoteHeader: Tenant other Repeatable, needs SAFE_DEFAULTS "headers are recorded",
         tenant(name: volume) -> whole,
-        sdk[note_backing_file(name: &str, path: &str)];
+        sdk[note_header(request)];
     /// Lists the guests of libvirt that use volumes, on all hosts.
     ListGuests: Viewer other Read,
         sdk[list_guests() -> ListGuestsReply];

@@ -396,7 +396,31 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         ["create", "-f", "qcow2", "-o", &format!("data_file={}", file("data")), &file("tables"), "1M"],
     )
     .unwrap();
-    for (data, image) in [("text-flat.vmdk", "text.vmdk"), ("data", "tables")] {
+    // Regression: only one file of each image was recorded, and a symbolic link only with its first target.
+    run_tool(
+        "qemu-img",
+        ["create", "-f", "vmdk", "-o", "subformat=twoGbMaxExtentSparse", &file("two.vmdk"), "3G"],
+    )
+    .unwrap();
+    let link = cluster.directory().join("link").display().to_string();
+    for path in [&link, &file("linked")] {
+        fs::write(path, vec![0; MIB]).unwrap();
+    }
+    let data_file = format!("data_file={}", file("beside"));
+    run_tool(
+        "qemu-img",
+        ["create", "-f", "qcow2", "-o", &data_file, "-b", &link, "-F", "raw", &file("both")],
+    )
+    .unwrap();
+    fs::remove_file(&link).unwrap();
+    std::os::unix::fs::symlink(file("linked"), &link).unwrap();
+    for (data, image) in [
+        ("text-flat.vmdk", "text.vmdk"),
+        ("data", "tables"),
+        ("two-s002.vmdk", "two.vmdk"),
+        ("beside", "both"),
+        ("linked", "both"),
+    ] {
         cluster.run(&format!("snapshot create images/{data}@s")).unwrap();
         run_tool("qemu-io", ["-f", "raw", "-c", "write 0 4k", &file(data)]).unwrap();
         let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback images/{data}@s --yes"));

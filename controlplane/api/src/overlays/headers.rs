@@ -1,15 +1,17 @@
-//! Keeps the records of backing files: takes the reports of pools, and reads the headers that are marked as unread.
+//! Keeps the records of the files that images need: takes the reports of pools, and reads the headers that are marked as unread.
 //!
 //! `xsan_control_core::state::headers` has the rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use xsan_client::overlay::{find_in_pools, last_two_names, path_in, read_backing};
+use xsan_client::overlay::{head_of, last_two_names, paths_in_header, pool_file};
 use xsan_control_core::state::ClusterState;
-use xsan_control_core::state::command::{Command, SetBackingFile};
+use xsan_control_core::state::command::{Command, SetNeededFiles};
 use xsan_protocol::error::Code;
 use xsan_protocol::ids::VolumeId;
 use xsan_protocol::map::Volume;
@@ -19,7 +21,7 @@ use super::File;
 use crate::Context;
 use crate::error::ApiError;
 
-/// Longest wait for the symbolic links of a backing file's path.
+/// Longest wait for the symbolic links in the paths of a header.
 const PATH_WAIT: Duration = Duration::from_secs(3);
 /// The read of a file without its replicas gets no answer.
 const HEADER_WAIT: Duration = Duration::from_secs(8);
@@ -31,31 +33,45 @@ pub(super) fn is_raw(state: &ClusterState, file: VolumeId) -> bool {
     images.any(|image| image.volume == file.0 && image.format == "raw")
 }
 
-/// The file of a pool that `path` means in the header of the file `name`. Empty: none.
-async fn backing_file(name: &str, path: &str) -> String {
-    let path = path_in(path);
-    if path.is_empty() {
-        return path;
-    }
+/// The record of the file `name`, whose header has these paths.
+///
+/// A path outside the pools stays in the record, because a symbolic link may lead from there to another file later.
+async fn needed_files(name: &str, paths: BTreeSet<String>) -> Vec<String> {
+    let resolve = {
+        let (name, paths) = (name.to_owned(), paths.clone());
+        move || BTreeSet::from_iter(paths.into_iter().flat_map(|path| meanings(&name, path)))
+    };
     // A mount that hangs must not stop the writes of the overlay. A record too many only refuses a rollback.
-    let found = timeout(PATH_WAIT, find_in_pools(name, &path)).await;
-    found.unwrap_or_else(|_| last_two_names(path.as_ref())).unwrap_or_default()
+    let unresolved = || {
+        let names = paths.iter().filter_map(|path| last_two_names(&Path::new(name).with_file_name(path)));
+        names.chain(paths.iter().filter(|path| path.starts_with('/')).cloned()).collect()
+    };
+    let resolved = timeout(PATH_WAIT, spawn_blocking(resolve)).await.ok().and_then(Result::ok);
+    Vec::from_iter(resolved.unwrap_or_else(unresolved))
+}
+
+/// The file of a pool that `path` means now, and the path itself unless it leads there without a symbolic link. Blocks.
+fn meanings(name: &str, path: String) -> impl Iterator<Item = String> + use<> {
+    let file = pool_file(name, &path);
+    let is_direct = !path.starts_with('/')
+        || file.is_some() && Path::new(&path).canonicalize().is_ok_and(|real| real == Path::new(&path));
+    file.into_iter().chain((!is_direct).then_some(path))
 }
 
 /// Records a header that a pool has written.
-pub(crate) async fn note_backing_file(
+pub(crate) async fn note_header(
     context: &Context,
-    proto::NoteBackingFileRequest { name, path }: proto::NoteBackingFileRequest,
-) -> Result<proto::NoteBackingFileReply, ApiError> {
+    proto::NoteHeaderRequest { name, header }: proto::NoteHeaderRequest,
+) -> Result<proto::NoteHeaderReply, ApiError> {
     let volume = context.known_volume(&name).await?;
     let is_raw = is_raw(&context.handle.state(), volume);
-    let file = if is_raw { String::new() } else { backing_file(&name, &path).await };
+    let files = if is_raw { Vec::new() } else { needed_files(&name, paths_in_header(&header)).await };
     let state = context.handle.state();
-    if state.properties().backing_file(volume) != file || state.properties().unread_since(volume) != 0 {
-        let set = SetBackingFile { volume: volume.0, file, unread_since: 0 };
-        context.handle.propose_and_apply(Command::SetBackingFile(set)).await?;
+    if state.properties().needed_files(volume) != files || state.properties().unread_since(volume) != 0 {
+        let set = SetNeededFiles { volume: volume.0, files, unread_since: 0 };
+        context.handle.propose_and_apply(Command::SetNeededFiles(set)).await?;
     }
-    Ok(proto::NoteBackingFileReply {})
+    Ok(proto::NoteHeaderReply {})
 }
 
 /// A file whose header may name any backing file.
@@ -64,10 +80,12 @@ pub(super) struct Unreadable {
     pub code: Code,
 }
 
-/// The present headers of the files that were marked as unread.
+/// The present headers of the files that were marked as unread, and the present meanings of the recorded paths.
 #[derive(Default)]
 pub(super) struct Headers {
-    backing_files: BTreeMap<VolumeId, String>,
+    needed_files: BTreeMap<VolumeId, Vec<String>>,
+    /// The files of pools that recorded paths lead to on this host, each with such a path.
+    linked: Vec<(String, String)>,
     pub unreadable: Vec<Unreadable>,
 }
 
@@ -88,27 +106,32 @@ impl Headers {
         let mut headers = Self::default();
         while let Some((id, read)) = reads.next().await {
             match read {
-                Ok(file) => drop(headers.backing_files.insert(id, file)),
+                Ok(files) => drop(headers.needed_files.insert(id, files)),
                 Err(code) => headers.unreadable.push(Unreadable { id, code }),
             }
         }
+        // The paths are absolute, so the name of their image does not matter.
+        let follow = |path: String| async move {
+            let files = needed_files("pool/file", [path.clone()].into()).await;
+            stream::iter(files.into_iter().map(move |file| (file, path.clone())))
+        };
+        let paths = Vec::from_iter(state.needed_paths().into_iter().map(str::to_owned));
+        headers.linked =
+            stream::iter(paths).map(follow).buffer_unordered(HEADERS_AT_ONCE).flatten().collect().await;
         headers
     }
 
     /// The files whose headers name `file`.
-    pub fn overlays_on<'a>(
-        &'a self,
-        state: &'a ClusterState,
-        file: &'a Volume,
-    ) -> impl Iterator<Item = &'a Volume> {
-        let recorded = state.overlays_on(file).filter(|one| !self.backing_files.contains_key(&one.id));
-        let read = self.backing_files.iter().filter(|(_, name)| **name == file.name);
-        recorded.chain(read.map(|(id, _)| &state.map().volumes[id]))
+    pub fn overlays_on(&self, state: &ClusterState, file: &Volume) -> BTreeSet<VolumeId> {
+        let paths = self.linked.iter().filter(|(name, _)| *name == file.name).map(|(_, path)| path);
+        let recorded = paths.chain([&file.name]).flat_map(|name| state.overlays_on(name)).map(|one| one.id);
+        let read = self.needed_files.iter().filter(|(_, names)| names.contains(&file.name));
+        recorded.filter(|id| !self.needed_files.contains_key(id)).chain(read.map(|(id, _)| *id)).collect()
     }
 }
 
-/// Returns the backing file of a marked file, and records it if no client had the file open in `state`.
-async fn read_header(context: &Context, state: &ClusterState, file: &Volume) -> Result<String, Code> {
+/// Returns the needed files of a marked file, and records them if no client had the file open in `state`.
+async fn read_header(context: &Context, state: &ClusterState, file: &Volume) -> Result<Vec<String>, Code> {
     // An open would end the reservation of a takeover.
     if state.properties().is_reserved(file.id) {
         return Err(Code::VolumeAttached);
@@ -117,16 +140,17 @@ async fn read_header(context: &Context, state: &ClusterState, file: &Volume) -> 
         if file.owner.is_empty() { file.name.clone() } else { format!("{}~{}", file.name, file.owner) };
     let read = async {
         let open = File::open(context, &export, None).await?;
-        let path = read_backing(&open).await;
+        let header = head_of(&open).await;
         open.disk.close().await;
-        path
+        header
     };
-    let path = timeout(HEADER_WAIT, read).await.map_err(|_| Code::Timeout)?.map_err(|error| error.code())?;
-    let found = backing_file(&file.name, &path).await;
+    let header =
+        timeout(HEADER_WAIT, read).await.map_err(|_| Code::Timeout)?.map_err(|error| error.code())?;
+    let found = needed_files(&file.name, paths_in_header(&header)).await;
     if file.attached_nodes.is_empty() && file.exports().is_empty() && !context.handle.is_trial() {
         let unread_since = state.properties().unread_since(file.id);
-        let set = SetBackingFile { volume: file.id.0, file: found.clone(), unread_since };
-        if let Err(error) = context.handle.propose_and_apply(Command::SetBackingFile(set)).await {
+        let set = SetNeededFiles { volume: file.id.0, files: found.clone(), unread_since };
+        if let Err(error) = context.handle.propose_and_apply(Command::SetNeededFiles(set)).await {
             tracing::debug!("the header of {} stays marked as unread: {error}", file.name);
         }
     }

@@ -49,8 +49,8 @@ fn other_overlays(
     files: &[&Volume],
 ) -> Vec<String> {
     let is_other = |one: &&Volume| files.iter().all(|own| own.id != one.id) && !is_raw(state, one.id);
-    let mut overlays =
-        Vec::from_iter(headers.overlays_on(state, file).filter(is_other).map(|one| shown(caller, one)));
+    let all = headers.overlays_on(state, file).into_iter().map(|id| &state.map().volumes[&id]);
+    let mut overlays = Vec::from_iter(all.filter(is_other).map(|one| shown(caller, one)));
     if overlays.is_empty() && is_below_a_guest(state, file.id, files) {
         overlays.push("a guest's disk".to_owned());
     }

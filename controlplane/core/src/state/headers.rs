@@ -1,4 +1,4 @@
-//! The backing files that the headers of the pools' files name. The records begin at feature level `SAFE_DEFAULTS`.
+//! The backing files and data files that the headers of the pools' files name. The records begin at feature level `SAFE_DEFAULTS`.
 //!
 //! A pool reports each header that it writes. No other writer does.
 //! So a file gets the mark *unread* when any other client may write it, and when its content comes from outside its pool.
@@ -6,13 +6,14 @@
 //!
 //! Invariant: a header that may have changed since it was read does not end the mark.
 
+use std::collections::BTreeSet;
+
 use xsan_formats::feature::FeatureLevel;
 use xsan_formats::guests::may_be_image;
 use xsan_formats::ids::VolumeId;
-use xsan_formats::limits::NAME_BYTES_MAX;
 use xsan_formats::map::Volume;
 
-use super::command::{MarkHeaderUnread, Reply, SetBackingFile};
+use super::command::{MarkHeaderUnread, Reply, SetNeededFiles};
 use super::error::StateError;
 use super::{ClusterState, Touched};
 
@@ -21,9 +22,16 @@ fn pool_of(name: &str) -> Option<&str> {
 }
 
 impl ClusterState {
-    /// The files whose recorded headers name this file as their backing file.
-    pub fn overlays_on<'a>(&'a self, file: &'a Volume) -> impl Iterator<Item = &'a Volume> {
-        self.live_files(self.volumes.built_on(&file.name))
+    /// The files whose recorded headers have this name or path.
+    pub fn overlays_on(&self, file: &str) -> impl Iterator<Item = &Volume> {
+        self.live_files(self.volumes.built_on(file))
+    }
+
+    /// The paths in the recorded headers that may lead to a pool's file through a symbolic link.
+    pub fn needed_paths(&self) -> BTreeSet<&str> {
+        let paths = self.volumes.needed_paths();
+        let is_live = |id| self.live_files(std::iter::once(id)).next().is_some();
+        paths.filter(|(_, id)| is_live(*id)).map(|(path, _)| path.as_str()).collect()
     }
 
     /// The files whose headers may differ from their records.
@@ -36,27 +44,25 @@ impl ClusterState {
         volumes.filter(|one| one.snapshot_of.is_none() && !self.volumes.is_retired(one.id))
     }
 
-    pub(super) fn set_backing_file(
+    pub(super) fn set_needed_files(
         &mut self,
-        set: &SetBackingFile,
+        set: &SetNeededFiles,
         touched: &mut Touched,
     ) -> Result<Reply, StateError> {
         let id = self.changeable(VolumeId(set.volume))?.id;
         if set.unread_since == 0 {
-            self.note_backing_file(id, &set.file, touched);
+            self.note_needed_files(id, &set.files, touched);
         } else if set.unread_since == self.volumes.unread_since(id) {
             self.volumes.set_unread_since(id, 0);
             touched.volumes.insert(id);
-            self.note_backing_file(id, &set.file, touched);
+            self.note_needed_files(id, &set.files, touched);
         }
         Ok(Reply::Done)
     }
 
-    /// A name that is too long for a volume counts as no backing file.
-    fn note_backing_file(&mut self, id: VolumeId, file: &str, touched: &mut Touched) {
-        let file = if file.len() <= NAME_BYTES_MAX { file } else { "" };
-        if self.feature_level() >= FeatureLevel::SAFE_DEFAULTS && self.volumes.backing_file(id) != file {
-            self.volumes.set_backing_file(id, file);
+    fn note_needed_files(&mut self, id: VolumeId, files: &[String], touched: &mut Touched) {
+        if self.feature_level() >= FeatureLevel::SAFE_DEFAULTS && self.volumes.needed_files(id) != files {
+            self.volumes.set_needed_files(id, files);
             touched.volumes.insert(id);
         }
         // A check may have read the earlier header, and must not record it.

@@ -9,6 +9,7 @@
 //!
 //! Invariant: no change reaches the volume before the cluster has admitted its process, on that connection.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,8 +82,8 @@ struct SharedVolume {
     holes: std::sync::Mutex<holes::Holes>,
     /// Held by the search that adds to `holes`.
     searching: Mutex<()>,
-    /// The path that was last reported as the backing file. Held during a report, so that reports keep their order.
-    backing: Mutex<Option<String>>,
+    /// The paths in the header that was last reported. Held during a report, so that reports keep their order.
+    reported_paths: Mutex<Option<BTreeSet<String>>>,
 }
 
 /// The reason why a volume is not open.
@@ -96,7 +97,7 @@ impl File {
     /// Returns a file without a handle.
     pub fn new(ino: u64, socket: PathBuf, names: Names, locks: Locks, holds: Holds) -> Self {
         let (disk, size_bytes, change) = (Reconnecting::default(), AtomicU64::new(0), Mutex::default());
-        let (requests, holes, searching, backing) = Default::default();
+        let (requests, holes, searching, reported_paths) = Default::default();
         let volume = SharedVolume {
             ino,
             socket,
@@ -109,7 +110,7 @@ impl File {
             holds,
             holes,
             searching,
-            backing,
+            reported_paths,
         };
         Self::of(Arc::new(volume), Arc::default())
     }

@@ -15,7 +15,7 @@ use xsan_common::net::sockets::kvm_group;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{
     Access, Ahead, CreateVolumeRequest, FileResize, FileUse, ListPoolReply, ListPoolRequest,
-    ResizeFileRequest, ResizeVolumeRequest, TaskKind, UseFileRequest, Volume,
+    NoteHeaderRequest, ResizeFileRequest, ResizeVolumeRequest, TaskKind, UseFileRequest, Volume,
 };
 use xsan_protocol::units::SECTOR_SIZE;
 
@@ -384,12 +384,13 @@ impl Names {
         Ok(run.unwrap_or(0))
     }
 
-    /// Records the path that the header of an open file has for its backing file. Empty: it has none.
+    /// Records the other files that the header of an open file names.
     ///
     /// Returns whether the cluster keeps such records yet.
-    pub async fn note_backing_file(&self, ino: u64, path: &str) -> Result<bool, Errno> {
+    pub async fn note_header(&self, ino: u64, header: Vec<u8>) -> Result<bool, Errno> {
         let name = self.name_of(ino).map_err(|_| libc::ESTALE)?;
-        let note = async || if_supported(self.client.note_backing_file(&name, path).await);
+        let request = NoteHeaderRequest { name: name.clone(), header };
+        let note = async || if_supported(self.client.note_header(request.clone()).await);
         Ok(for_content(&name, &note).await?.is_some())
     }
 

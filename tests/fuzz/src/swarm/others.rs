@@ -34,11 +34,11 @@ fn of_defaults(own: &mut History) -> Option<Command> {
         0 => Command::SetWrittenCount(SetWrittenCount { node, replica_count: own.below(4) }),
         1 => Command::GrowVolume(GrowVolume { volume }),
         2 if own.coin() => {
-            let file = if own.coin() { own.volume()?.name } else { String::new() };
+            let files = if own.coin() { vec![own.volume()?.name] } else { Vec::new() };
             match own.coin() {
                 true => Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume }),
                 false => {
-                    Command::SetBackingFile(proto::command::SetBackingFile { volume, file, unread_since: 0 })
+                    Command::SetNeededFiles(proto::command::SetNeededFiles { volume, files, unread_since: 0 })
                 }
             }
         }

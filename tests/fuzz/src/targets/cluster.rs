@@ -230,9 +230,9 @@ pub fn commands() -> Vec<Command> {
             size_bytes: 2 << 30,
             allow_shrink: false,
         }),
-        Command::SetBackingFile(proto::command::SetBackingFile {
+        Command::SetNeededFiles(proto::command::SetNeededFiles {
             volume: 2,
-            file: "pool/base".to_owned(),
+            files: vec!["pool/base".to_owned()],
             unread_since: 0,
         }),
         Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume: 2 }),

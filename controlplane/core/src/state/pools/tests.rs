@@ -85,27 +85,30 @@ fn a_pool_exists_as_long_as_it_has_files() {
 
 #[test]
 fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
-    use crate::state::command::{CloneSnapshot, EndSnapshot, NewSnapshots, RollBack, SetBackingFile};
+    use crate::state::command::{CloneSnapshot, EndSnapshot, NewSnapshots, RollBack, SetNeededFiles};
     let (mut state, _) = cluster();
     let [base, top] = ["pool/base", "pool/top"].map(|name| create(&mut state, name, 0).unwrap());
-    let set = |file: &str| {
-        Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into(), unread_since: 0 })
+    let set = |files: &str| {
+        let files = files.split_whitespace().map(str::to_owned).collect();
+        Command::SetNeededFiles(SetNeededFiles { volume: top.0, files, unread_since: 0 })
     };
     let overlays = |state: &ClusterState| {
-        Vec::from_iter(state.overlays_on(&state.map.volumes[&base]).map(|one| one.name.clone()))
+        Vec::from_iter(state.overlays_on(&state.map.volumes[&base].name).map(|one| one.name.clone()))
     };
     apply(&mut state, set("pool/base")).unwrap();
     assert!(overlays(&state).is_empty(), "an earlier level has no such record");
     state.map.feature_level = FeatureLevel::SAFE_DEFAULTS;
-    apply(&mut state, set("pool/base")).unwrap();
+    apply(&mut state, set("/link pool/base pool/data")).unwrap();
     let new =
         NewSnapshots { snapshots: vec![(top, "s".into())], created_unix_ms: 1, request: 7, content_id: 0 };
     apply(&mut state, Command::BeginSnapshot(new.into())).unwrap();
     apply(&mut state, Command::EndSnapshot(EndSnapshot { request: 7, taken: true })).unwrap();
     assert_eq!(overlays(&state), ["pool/top"]);
+    assert_eq!(state.needed_paths(), ["/link"].into());
 
     apply(&mut state, set("")).unwrap();
     assert!(overlays(&state).is_empty());
+    assert!(state.needed_paths().is_empty(), "only the snapshot has the path");
     let snapshot = state.map.volume_named("pool/top@s").unwrap().id.0;
     let clone = CloneSnapshot { snapshot, name: "pool/clone".into(), created_unix_ms: 2, request: 8 };
     apply(&mut state, Command::CloneSnapshot(clone)).unwrap();
@@ -118,14 +121,14 @@ fn the_record_of_a_backing_file_follows_snapshots_clones_and_rollbacks() {
 
 #[test]
 fn a_header_stays_unread_until_a_read_that_nothing_has_overtaken() {
-    use crate::state::command::{MarkHeaderUnread, RaiseFeatureLevel, RenameVolume, SetBackingFile};
+    use crate::state::command::{MarkHeaderUnread, RaiseFeatureLevel, RenameVolume, SetNeededFiles};
     let (mut state, _) = cluster();
     let [top, raw, empty] =
         ["pool/top", "pool/disk.raw", "pool/empty"].map(|name| create(&mut state, name, 0).unwrap());
     state.volumes.edit(empty).is_unopened = true;
     let unread = |state: &ClusterState| Vec::from_iter(state.unread_files().map(|one| one.name.clone()));
     let set = |file: &str, unread_since| {
-        Command::SetBackingFile(SetBackingFile { volume: top.0, file: file.into(), unread_since })
+        Command::SetNeededFiles(SetNeededFiles { volume: top.0, files: vec![file.into()], unread_since })
     };
     let nodes = Vec::from_iter(state.map.nodes.keys().map(|node| node.0));
     let level = FeatureLevel::SAFE_DEFAULTS.to_message();
@@ -137,11 +140,12 @@ fn a_header_stays_unread_until_a_read_that_nothing_has_overtaken() {
         apply(&mut state, later).unwrap();
         apply(&mut state, set("pool/old", mark)).unwrap();
         assert_eq!(unread(&state), ["pool/top"]);
-        assert_ne!(state.volumes.backing_file(top), "pool/old");
+        assert_ne!(state.volumes.needed_files(top), ["pool/old"]);
     }
     let mark = state.volumes.unread_since(top);
     apply(&mut state, set("pool/base", mark)).unwrap();
-    assert_eq!((unread(&state).len(), state.volumes.backing_file(top)), (0, "pool/base"));
+    assert!(unread(&state).is_empty());
+    assert_eq!(state.volumes.needed_files(top), ["pool/base"]);
 
     for (id, name) in [(top, "pool/renamed"), (raw, "pool/disk.qcow2")] {
         apply(&mut state, Command::RenameVolume(RenameVolume { volume: id.0, name: name.into() })).unwrap();

@@ -162,9 +162,9 @@ fn commands_and_replies_survive_their_encoding() {
         }),
         Command::SetWrittenCount(proto::command::SetWrittenCount { node: 1, replica_count: 3 }),
         Command::GrowVolume(proto::command::GrowVolume { volume: 1 }),
-        Command::SetBackingFile(proto::command::SetBackingFile {
+        Command::SetNeededFiles(proto::command::SetNeededFiles {
             volume: 1,
-            file: "p/base".into(),
+            files: vec!["p/base".into()],
             unread_since: 9,
         }),
         Command::MarkHeaderUnread(proto::command::MarkHeaderUnread { volume: 1 }),

@@ -61,10 +61,10 @@ pub struct Properties {
     earlier: OrdMap<VolumeId, EarlierPolicy>,
     /// The deleted volumes that still carry snapshots.
     retired: OrdSet<VolumeId>,
-    /// The backing file of each overlay, and of each snapshot of one. It is a name, because a header has a name too.
-    backing_files: OrdMap<VolumeId, String>,
-    by_backing_file: OrdSet<(String, VolumeId)>,
-    /// The files and snapshots whose headers may differ from `backing_files`, each with the map version of that mark.
+    /// The files that the header of an image or of its snapshot names. They are names, because a header has names too.
+    needed_files: OrdMap<VolumeId, Vec<String>>,
+    by_needed_file: OrdSet<(String, VolumeId)>,
+    /// The files and snapshots whose headers may differ from `needed_files`, each with the map version of that mark.
     unread: OrdMap<VolumeId, u64>,
 }
 
@@ -143,25 +143,31 @@ impl Properties {
         self.get(snapshot).request
     }
 
-    /// The file of a pool that the header of a volume or snapshot names. Empty: none is known.
-    pub fn backing_file(&self, id: VolumeId) -> &str {
-        self.backing_files.get(&id).map_or("", String::as_str)
+    /// The files that the header of a volume or snapshot names: see `VolumeRecord::needed_files`.
+    pub fn needed_files(&self, id: VolumeId) -> &[String] {
+        self.needed_files.get(&id).map_or(&[], Vec::as_slice)
     }
 
     /// The volumes and snapshots whose headers name `file`.
     pub(in crate::state) fn built_on(&self, file: &str) -> impl Iterator<Item = VolumeId> {
         let ends = (file.to_owned(), VolumeId(0))..=(file.to_owned(), VolumeId(u32::MAX));
-        self.by_backing_file.range(ends).map(|(_, id)| *id)
+        self.by_needed_file.range(ends).map(|(_, id)| *id)
+    }
+
+    /// The absolute paths among the needed files, each with a volume or snapshot that names it.
+    pub(in crate::state) fn needed_paths(&self) -> impl Iterator<Item = &(String, VolumeId)> {
+        let from_root = self.by_needed_file.range(("/".to_owned(), VolumeId(0))..);
+        from_root.take_while(|(file, _)| file.starts_with('/'))
     }
 
     /// The caller touches the volume.
-    pub(in crate::state) fn set_backing_file(&mut self, id: VolumeId, file: &str) {
-        if let Some(old) = self.backing_files.remove(&id) {
-            self.by_backing_file.remove(&(old, id));
+    pub(in crate::state) fn set_needed_files(&mut self, id: VolumeId, files: &[String]) {
+        for old in self.needed_files.remove(&id).unwrap_or_default() {
+            self.by_needed_file.remove(&(old, id));
         }
-        if !file.is_empty() {
-            self.backing_files.insert(id, file.to_owned());
-            self.by_backing_file.insert((file.to_owned(), id));
+        if !files.is_empty() {
+            self.needed_files.insert(id, files.to_vec());
+            self.by_needed_file.extend(files.iter().map(|file| (file.clone(), id)));
         }
     }
 
@@ -184,8 +190,8 @@ impl Properties {
 
     /// Gives `to` what is known about the header of `from`, whose content it gets.
     pub(in crate::state) fn copy_header(&mut self, from: VolumeId, to: VolumeId) {
-        let file = self.backing_file(from).to_owned();
-        self.set_backing_file(to, &file);
+        let files = self.needed_files(from).to_vec();
+        self.set_needed_files(to, &files);
         self.set_unread_since(to, self.unread_since(from));
     }
 
@@ -255,7 +261,7 @@ impl Properties {
         }
         self.earlier.remove(&id);
         self.retired.remove(&id);
-        self.set_backing_file(id, "");
+        self.set_needed_files(id, &[]);
         self.unread.remove(&id);
     }
 
@@ -281,7 +287,7 @@ impl Properties {
             local_node: own.local_node.map_or(0, |node| node.0),
             accepted_losses: own.accepted_losses,
             taken_as: own.taken_as,
-            backing_file: self.backing_file(id).to_owned(),
+            needed_files: self.needed_files(id).to_vec(),
             unread_since: self.unread_since(id),
             earlier: self.earlier(id).cloned(),
             is_retired: self.is_retired(id),
@@ -312,7 +318,7 @@ impl Properties {
         };
         self.insert(id, own);
         self.set_earlier(id, record.earlier.clone());
-        self.set_backing_file(id, &record.backing_file);
+        self.set_needed_files(id, &record.needed_files);
         self.set_unread_since(id, record.unread_since);
         self.set_retired(id, record.is_retired, &mut Touched::default());
     }
@@ -326,15 +332,16 @@ impl Properties {
         let requests =
             self.records.iter().filter(|(_, one)| one.request != 0).map(|(id, one)| (one.request, *id));
         rule("volumes are found by their requests", self.by_request == requests.collect())?;
-        let overlays = self.backing_files.iter().map(|(id, file)| (file.clone(), *id));
-        rule("overlays are found by their backing files", self.by_backing_file == overlays.collect())?;
+        let overlays =
+            self.needed_files.iter().flat_map(|(id, files)| files.iter().map(|file| (file.clone(), *id)));
+        rule("overlays are found by their backing files", self.by_needed_file == overlays.collect())?;
         let covers = |(id, own): (&VolumeId, &VolumePrivate)| {
             own.ahead.zip(map.volumes.get(id)).is_none_or(|(ahead, one)| ahead.least_bytes <= one.size_bytes)
         };
         rule("a volume is never behind its file", self.records.iter().all(covers))?;
         rule(
             "only volumes have headers",
-            self.backing_files.keys().chain(self.unread.keys()).all(|id| map.volumes.get(id).is_some()),
+            self.needed_files.keys().chain(self.unread.keys()).all(|id| map.volumes.get(id).is_some()),
         )?;
         let is_moving = |id| {
             let one = map.volumes.get(id).and_then(|volume| map.moves.get(&volume.lineage));

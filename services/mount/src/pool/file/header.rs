@@ -1,8 +1,8 @@
-//! Tells the cluster the backing file that the header of an image names. The check of a rollback needs that record.
+//! Tells the cluster the header of an image whenever it names other files than before. The check of a rollback needs that record.
 //!
 //! Invariant: a change of the header is answered only after its report. A repeated request reports it again.
 
-use xsan_client::overlay::{HEAD_BYTES, any_backing_of, may_be_image};
+use xsan_client::overlay::{HEAD_BYTES, may_be_image, paths_in_header};
 
 use super::{Errno, File};
 
@@ -16,12 +16,12 @@ impl File {
         if !self.may_be_image() {
             return Ok(());
         }
-        let mut reported = self.volume.backing.lock().await;
+        let mut reported = self.volume.reported_paths.lock().await;
         let bytes = self.known_size().min(HEAD_BYTES) as u32;
         let head = self.repeat(|disk| async move { disk.read(0, bytes).await }).await?;
-        let path = any_backing_of(&head).unwrap_or_default();
-        if reported.as_ref() != Some(&path) {
-            *reported = self.volume.names.note_backing_file(self.volume.ino, &path).await?.then_some(path);
+        let paths = paths_in_header(&head);
+        if reported.as_ref() != Some(&paths) {
+            *reported = self.volume.names.note_header(self.volume.ino, head).await?.then_some(paths);
         }
         Ok(())
     }
