@@ -140,7 +140,7 @@ pub const MAP_WAIT_MAX: Duration = Duration::from_secs(2);
 pub const MAP_LAG_MAX: Duration = Duration::from_millis(500);
 /// Interval of the probes to a port that is in doubt, and to one that is not.
 pub const PROBE_TICK: Duration = Duration::from_millis(250);
-pub const PROBE_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+pub const PROBE_IDLE_INTERVAL: Duration = Duration::from_millis(750);
 /// The same interval on a node whose links carry no data, if no port was in doubt or new for `PROBE_CALM_AFTER`.
 pub const PROBE_CALM_INTERVAL: Duration = Duration::from_secs(20);
 pub const PROBE_CALM_AFTER: Duration = Duration::from_secs(60);
