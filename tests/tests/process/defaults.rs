@@ -7,11 +7,12 @@ use std::process::Command;
 use rustix::process::Uid;
 use serde_json::json;
 use xsan_protocol::error::Code;
-use xsan_tests::cluster::node::{NodeOptions, Security, program};
+use xsan_tests::cluster::node::{NodeOptions, Part, Security, program};
 use xsan_tests::cluster::{Answer, Cluster, RESYNC_DEADLINE, SETTLE_DEADLINE};
 use xsan_tests::guests::libvirt::Libvirt;
 use xsan_tests::guests::vhost::{Data, Guest, VIRTIO_BLK_T_IN};
 use xsan_tests::load::nvme::{Controller, Identity, gateway, status, status_of};
+use xsan_tests::load::objects::service_node;
 use xsan_tests::support::tools::try_run;
 use xsan_tests::support::wait::{Look, until};
 
@@ -274,4 +275,48 @@ fn health_names_a_bucket_that_has_never_blocked_public_access() {
     cluster.wait_finding("DEFAULTS_OUTDATED", "buckets", true).unwrap();
     cluster.run("bucket set earlier --private").unwrap();
     cluster.wait_finding("DEFAULTS_OUTDATED", "buckets", false).unwrap();
+}
+
+/// With one node's clock 40 days ahead, a rule of 30 days deleted an object that was seconds old.
+#[test]
+fn one_wrong_clock_lets_no_object_expire() {
+    let mut cluster = Cluster::start_small(3).unwrap();
+    cluster.run("bucket create logs").unwrap();
+    let wrong = service_node(&cluster).unwrap();
+    let [right, third] = [1, 2].map(|step| (wrong + step) % 3);
+    let key = cluster.cli_json(&["key", "create", "app"]).unwrap();
+    let expect = |cluster: &Cluster, status: &str, path: &str, options: &[&str]| {
+        let options = [&["-w", " %{http_code}"], options].concat();
+        until(&format!("{status} for {path}"), SETTLE_DEADLINE, || {
+            let answer = crate::quotas::s3(cluster, right, &key, &format!("logs{path}"), &options);
+            let answer = answer.unwrap_or_else(|error| error.to_string());
+            Ok(if answer.ends_with(status) { Look::Done(()) } else { Look::NotYet(answer) })
+        })
+        .unwrap();
+    };
+    // The search for expired objects goes by keys. So it has passed the first one when it deletes the second one.
+    expect(&cluster, "200", "/a-young", &["-X", "PUT", "-d", "data"]);
+    expect(&cluster, "200", "/z-due", &["-X", "PUT", "-d", "data"]);
+
+    cluster.stop_node(wrong).unwrap();
+    cluster.node_mut(wrong).start_ahead(40).unwrap();
+    cluster.wait_finding("CLOCK_WRONG", &cluster.node(wrong).name, true).unwrap();
+    let paused = [right, third].map(|node| cluster.pause(node, Part::Meta).unwrap());
+    until("the service at the wrong clock", SETTLE_DEADLINE, || {
+        let node = service_node(&cluster)?;
+        Ok(if node == wrong { Look::Done(()) } else { Look::NotYet(format!("node {node}")) })
+    })
+    .unwrap();
+    drop(paused);
+    let rule = |prefix: &str, when: &str| {
+        format!(
+            "<Rule><Filter><Prefix>{prefix}</Prefix></Filter><Status>Enabled</Status><Expiration>{when}</Expiration></Rule>"
+        )
+    };
+    let rules = rule("a", "<Days>30</Days>") + &rule("z", "<Date>2020-01-01T00:00:00Z</Date>");
+    let rules = format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>");
+    expect(&cluster, "200", "?lifecycle=", &["-X", "PUT", "-d", &rules]);
+    expect(&cluster, "404", "/z-due", &[]);
+    expect(&cluster, "200", "/a-young", &[]);
+    assert_eq!(service_node(&cluster).unwrap(), wrong);
 }

@@ -31,7 +31,7 @@ fn used_bytes(cluster: &Cluster) -> Result<u64> {
 }
 
 /// Sends a request of S3 to a node, and returns the body of its answer.
-fn s3(cluster: &Cluster, node: usize, key: &Value, path: &str, options: &[&str]) -> Result<String> {
+pub fn s3(cluster: &Cluster, node: usize, key: &Value, path: &str, options: &[&str]) -> Result<String> {
     let secret = ["access_key", "secret_key"].map(|field| key[field].as_str().unwrap_or_default()).join(":");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &secret]);

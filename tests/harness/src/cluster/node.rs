@@ -18,6 +18,7 @@ use crate::faults::seccomp;
 use crate::guests::libvirt;
 use crate::load::nbd::Gateway;
 use crate::support::process::{self, Handle, Running, Usage};
+use crate::support::tools;
 use crate::support::wait::{Look, until};
 
 /// Time limit for a node's start, including the replay of its journal.
@@ -322,6 +323,15 @@ impl Node {
         ]);
         command.arg(boot_id).arg(node.get_program()).args(node.get_args());
         command.envs(node.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        self.start(command)
+    }
+
+    /// Starts the node again with a wall clock that is so many days ahead. Needs libfaketime.
+    pub fn start_ahead(&mut self, days: u32) -> Result<()> {
+        let library = tools::run("faketime", ["-m", "now", "printenv", "LD_PRELOAD"])?;
+        let mut command = self.later_command(&[]);
+        command.env("LD_PRELOAD", library.stdout.trim()).env("FAKETIME", format!("+{days}d"));
+        command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         self.start(command)
     }
 
