@@ -142,12 +142,19 @@ pub async fn roll_back(
     as_json: bool,
 ) -> Result<String, Failure> {
     let request = |dry_run| RollBackGuestRequest { guest: vm.to_owned(), snapshot: name.to_owned(), dry_run };
+    let unchanged = |left_out: &[String]| {
+        String::from_iter(left_out.iter().map(|one| format!("\nunchanged: {}", escape(one))))
+    };
     if !yes {
         let plan = client.roll_back_guest(request(true)).await.about("guest", vm)?;
-        require(&format!("Delete all data written since {}?", join(&plan.snapshots)))?;
+        let (snapshots, left_out) = (join(&plan.snapshots), unchanged(&plan.left_out));
+        require(&format!(
+            "{} returns to {snapshots}{left_out}\nDelete all data written since then?",
+            escape(vm)
+        ))?;
     }
     let done = client.roll_back_guest(request(false)).await.about("guest", vm)?;
-    let left_out = String::from_iter(done.left_out.iter().map(|one| format!("\nunchanged: {}", escape(one))));
+    let left_out = unchanged(&done.left_out);
     Ok(match as_json {
         true => json(json!({ "vm": vm, "snapshots": done.snapshots, "left_out": done.left_out })),
         false => format!("{} rolled back to {}{left_out}", escape(vm), join(&done.snapshots)),
