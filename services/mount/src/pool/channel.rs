@@ -17,6 +17,7 @@ use crate::kernel::REQUEST_MAX;
 const FUSE_READ: u32 = 15;
 const FUSE_WRITE: u32 = 16;
 const FUSE_FSYNC: u32 = 20;
+const FUSE_FALLOCATE: u32 = 43;
 const FUSE_LSEEK: u32 = 46;
 /// The kernel refuses a buffer without room for the longest write and its headers.
 pub const MESSAGE_BYTES_MAX: usize = REQUEST_MAX as usize + 4096;
@@ -58,6 +59,17 @@ pub struct Seek {
     _padding: u32,
 }
 
+/// `fuse_fallocate_in`.
+#[derive(Clone, Copy, FromBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct Allocation {
+    pub handle: u64,
+    pub offset: u64,
+    pub length: u64,
+    pub mode: i32,
+    _padding: u32,
+}
+
 /// `fuse_out_header`.
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
@@ -68,6 +80,7 @@ struct AnswerHeader {
 }
 
 const _: () = assert!(size_of::<Header>() == 40 && size_of::<Transfer>() == 40 && size_of::<Seek>() == 24);
+const _: () = assert!(size_of::<Allocation>() == 32);
 
 /// A request about the content of an open file.
 pub enum Request {
@@ -76,6 +89,7 @@ pub enum Request {
     /// With the handle.
     Sync(u64),
     Seek(Seek),
+    Allocate(Allocation),
 }
 
 impl Request {
@@ -83,7 +97,7 @@ impl Request {
     pub const fn bytes(&self) -> u32 {
         match self {
             Self::Read(transfer) | Self::Write(transfer, _) => transfer.length,
-            Self::Sync(_) | Self::Seek(_) => 0,
+            Self::Sync(_) | Self::Seek(_) | Self::Allocate(_) => 0,
         }
     }
 }
@@ -98,6 +112,7 @@ pub fn decode(message: &[u8]) -> Option<(Header, Request)> {
             Request::Write(transfer, data.get(..transfer.length as usize)?.to_vec())
         }
         FUSE_FSYNC => Request::Sync(u64::read_from_prefix(body).ok()?.0),
+        FUSE_FALLOCATE => Request::Allocate(Allocation::read_from_prefix(body).ok()?.0),
         FUSE_LSEEK => Request::Seek(Seek::read_from_prefix(body).ok()?.0),
         _ => return None,
     };

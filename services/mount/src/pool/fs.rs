@@ -1,4 +1,4 @@
-//! The kernel's requests for the directories of libvirt pools, except the reads, writes, syncs and seeks of `loops`.
+//! The kernel's requests for the directories of libvirt pools, except those about content, which `loops` carries out.
 //!
 //! Each request becomes a task, so that a slow volume delays no other.
 //!
@@ -9,10 +9,10 @@
 use std::ffi::OsStr;
 
 use fuser::{
-    Errno, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags,
-    LockOwner, LockType, Mode, OpenFlags, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyOpen, ReplyPoll, ReplyStatfs,
-    ReplyXattr, Request, SecurityContext, SetAttr,
+    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, IoctlFlags, LockOwner,
+    LockType, Mode, OpenFlags, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyXattr, Request,
+    SecurityContext, SetAttr,
 };
 use futures::FutureExt;
 use tokio::runtime;
@@ -341,43 +341,6 @@ impl Filesystem for LibvirtPools {
         reply: ReplyEmpty,
     ) {
         self.setlk(request, ino, handle, owner, LAST, LAST, kind, pid, waits, reply);
-    }
-
-    fn fallocate(
-        &self,
-        request: &Request,
-        ino: INodeNo,
-        handle: FileHandle,
-        offset: u64,
-        length: u64,
-        mode: FallocateFlags,
-        reply: ReplyEmpty,
-    ) {
-        let file = self.handles.get(handle);
-        let keeps_size = mode.bits() & libc::FALLOC_FL_KEEP_SIZE != 0;
-        let kind = mode.bits() & !libc::FALLOC_FL_KEEP_SIZE;
-        self.spawn(request, async move {
-            let change = async {
-                let file = file?;
-                match kind {
-                    _ if tpm::is_inside(ino.0) => Err(libc::EOPNOTSUPP),
-                    // Volumes are thin: a write never fails for lack of this allocation alone.
-                    0 if keeps_size => Ok(()),
-                    0 => file.allocate(offset + length).await,
-                    libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => {
-                        if !keeps_size {
-                            file.allocate(offset + length).await?;
-                        }
-                        file.zero(offset, length).await
-                    }
-                    _ => Err(libc::EOPNOTSUPP),
-                }
-            };
-            match change.await {
-                Ok(()) => reply.ok(),
-                Err(number) => reply.error(error(number)),
-            }
-        });
     }
 
     fn readdir(

@@ -18,7 +18,7 @@ use tokio::task::{JoinSet, coop};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::calls::Errno;
-use super::channel::{self, Channel, Header, MESSAGE_BYTES_MAX, Request, Seek, Transfer};
+use super::channel::{self, Allocation, Channel, Header, MESSAGE_BYTES_MAX, Request, Seek, Transfer};
 use super::handles::Handles;
 use super::tpm;
 use crate::signals;
@@ -127,6 +127,9 @@ impl Loops {
             // These are boxed, because a future is as large as its largest step.
             Request::Sync(handle) => answer(Box::pin(self.sync(handle)).await.map(|()| &[][..])),
             Request::Seek(seek) => self.answer_seek(header, Box::pin(self.seek(seek)).await),
+            Request::Allocate(range) => {
+                answer(Box::pin(self.allocate(header, range)).await.map(|()| &[][..]))
+            }
         }
     }
 
@@ -153,6 +156,23 @@ impl Loops {
 
     async fn sync(&self, handle: u64) -> Result<(), Errno> {
         self.handles.get(FileHandle(handle))?.flush().await
+    }
+
+    async fn allocate(&self, header: Header, range: Allocation) -> Result<(), Errno> {
+        let Allocation { handle, offset, length, mode, .. } = range;
+        let (file, keeps_size) =
+            (self.handles.get(FileHandle(handle))?, mode & libc::FALLOC_FL_KEEP_SIZE != 0);
+        let zeroes = match mode & !libc::FALLOC_FL_KEEP_SIZE {
+            _ if tpm::is_inside(header.ino) => return Err(libc::EOPNOTSUPP),
+            // Volumes are thin: a write never fails for lack of this allocation alone.
+            0 => false,
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_ZERO_RANGE => true,
+            _ => return Err(libc::EOPNOTSUPP),
+        };
+        if !keeps_size {
+            file.allocate(offset + length).await?;
+        }
+        if zeroes { file.zero(offset, length).await } else { Ok(()) }
     }
 
     async fn seek(&self, seek: Seek) -> Result<u64, Errno> {
