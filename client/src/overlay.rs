@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
@@ -43,6 +43,20 @@ impl Need {
             Self::Backing(path) => format!("its backing file {}", path.escape_debug()),
             Self::DataFile => DATA_FILE.to_owned(),
             Self::Unfollowed => "its backing file, which XSAN follows only for qcow2".to_owned(),
+        }
+    }
+
+    /// The problem of a command that has found no volume for it.
+    pub fn why_not_followed(&self) -> String {
+        match self {
+            Self::Backing(_) => format!(
+                "{} is not in its pool, or is a link; put it there, and name it directly with qemu-img rebase -u",
+                self.describe()
+            ),
+            Self::DataFile => {
+                "it has a data file; copy the disk to one file with qemu-img convert".to_owned()
+            }
+            Self::Unfollowed => format!("it needs {}", self.describe()),
         }
     }
 }
@@ -159,11 +173,24 @@ pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
 }
 
 /// Like [`find_in_pools`], but it blocks.
+///
+/// A symbolic link may have led elsewhere when a snapshot was taken. So the path itself must name the file,
+/// and its pool unless that is the overlay's own.
 pub fn pool_file(above: &str, path: &str) -> Option<String> {
-    let whole = Path::new(above).parent().filter(|_| !is_ordinary_file(Path::new(path)))?.join(path);
-    // A symbolic link may lead to the directory of a pool.
-    let whole = whole.canonicalize().ok().filter(|_| whole.is_absolute()).unwrap_or(whole);
-    last_two_names(&whole)
+    let (found, spelled) = (present_target(above, path)?, Path::new(above).with_file_name(path));
+    let (pool, file) = found.split_once('/')?;
+    let is_pool_of = |path: &Path| path.parent().is_some_and(|directory| directory.ends_with(pool));
+    (spelled.ends_with(file) && (is_pool_of(&spelled) || is_pool_of(above.as_ref()))).then_some(found)
+}
+
+/// The file of a pool that a path in the header of `above` leads to now, through any links and mounts. It blocks.
+pub fn present_target(above: &str, path: &str) -> Option<String> {
+    let whole = Path::new(above).parent()?.join(path);
+    match whole.is_absolute().then(|| whole.canonicalize()) {
+        Some(Ok(real)) => last_two_names(&path_in_fuse(&real)?),
+        // This host may have no mount of the pools.
+        _ => last_two_names(&whole),
+    }
 }
 
 /// The path or export that QEMU opens for the name of a backing file, which may be JSON or an address of NBD.
@@ -193,15 +220,13 @@ pub fn last_two_names(path: &Path) -> Option<String> {
     Some(format!("{}/{}", path.parent()?.file_name()?.to_str()?, path.file_name()?.to_str()?))
 }
 
-/// Whether a file of this host lies outside of FUSE. Its directory may still have the name of a pool.
-fn is_ordinary_file(path: &Path) -> bool {
-    let Some(path) = path.canonicalize().ok().filter(|_| path.is_absolute()) else { return false };
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    !mounts.lines().any(|line| match line.split(' ').collect::<Vec<_>>()[..] {
-        [_, directory, kind, ..] => {
-            kind.starts_with("fuse") && path.starts_with(directory.replace("\\040", " "))
-        }
-        _ => false,
+/// The path of a file from the root of its FUSE file system, of which a bind mount shows only a part.
+fn path_in_fuse(real: &Path) -> Option<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    mounts.lines().filter(|line| line.contains(" - fuse")).rev().find_map(|line| {
+        let mut paths = line.split(' ').skip(3).map(|field| PathBuf::from(field.replace("\\040", " ")));
+        let (root, point) = (paths.next()?, paths.next()?);
+        Some(root.join(real.strip_prefix(point).ok()?))
     })
 }
 

@@ -92,13 +92,7 @@ async fn base_of(client: &ControlClient, snapshot: &str) -> Result<Option<String
             found => return found.map(|_| Some(base)),
         }
     }
-    Err(incomplete(
-        snapshot,
-        match need {
-            Need::Unfollowed => format!("it needs {}", need.describe()),
-            _ => format!("{} is not in its pool; move it there", need.describe()),
-        },
-    ))
+    Err(incomplete(snapshot, need.why_not_followed()))
 }
 
 /// Takes snapshots at one point in time, also of the backing files. Returns the named ones first.

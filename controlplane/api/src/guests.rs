@@ -217,6 +217,8 @@ pub async fn take_snapshots(
     if names.is_empty() {
         return Err(refusal(&guest_name, "it has no writable disk that is a volume".to_owned()));
     }
+    let images = uses.iter().filter(|one| !one.disk.is_read_only).map(|one| one.volume);
+    crate::overlays::check_guest_images(&state, &Vec::from_iter(images))?;
     let paths = context.guests.paths();
     let left_out = guest.disks.iter().filter(|disk| !disk.is_read_only && !paths.is_whole(state.map(), disk));
     let left_out = left_out.map(|disk| disk.target.clone()).collect();

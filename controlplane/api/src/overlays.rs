@@ -9,6 +9,7 @@ mod templates;
 
 use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
 use xsan_client::{ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
+use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
 use xsan_protocol::error::Code;
 use xsan_protocol::health::with_remedy;
@@ -115,6 +116,21 @@ pub async fn check_snapshot(context: &Context, name: &str) -> Result<(), ApiErro
     Ok(())
 }
 
+/// Refuses the snapshots of a guest's images if a header names a further file of a pool, which libvirt does not list.
+pub(crate) fn check_guest_images(state: &ClusterState, images: &[&Volume]) -> Result<(), ApiError> {
+    for image in images.iter().filter(|image| !headers::is_raw(state, image.id)) {
+        let needed = state.properties().needed_files(image.id).iter();
+        let mut files = needed.filter_map(|name| state.map().volume_named(name));
+        if let Some(file) = files.find(|file| images.iter().all(|one| one.id != file.id)) {
+            let problem = format!("it would lack {}, which the header names", file.name);
+            let remedy = "name a backing file directly with qemu-img rebase -u; \
+                          copy a disk with data files to one file with qemu-img convert";
+            return Err(refusal(Code::DiskIncomplete, &format!("of {}", image.name), &problem, remedy));
+        }
+    }
+    Ok(())
+}
+
 pub(crate) async fn check_clone(context: &Context, snapshot: VolumeId) -> Result<(), ApiError> {
     let state = context.handle.state();
     let Some(snapshot) = state.map().volumes.get(&snapshot) else { return Ok(()) };
@@ -141,7 +157,7 @@ async fn check_backing_files(
         let above = &chain[chain.len() - 1].name;
         let file = if let Need::Backing(path) = &need { find_in_pools(above, path).await } else { None };
         let Some(base) = file.and_then(|file| state.map().volume_named(&file)) else {
-            return refuse(format!("no file of a pool is known as {}", need.describe()), ALONE);
+            return refuse(need.why_not_followed(), ALONE);
         };
         // An earlier snapshot counts too, because the file must not have changed since.
         let earlier = state

@@ -294,7 +294,7 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
     };
     for (line, cause) in [
         ("snapshot rollback images/top@s --yes", "rollback images/base@s"),
-        ("snapshot rollback images/base@s --yes", "is the backing file of images/top"),
+        ("snapshot rollback images/base@s --yes", "file of images/top"),
         ("snapshot rollback images/top@lone --yes", "no snapshot of the same moment"),
         ("volume clone images/top@lone images/new", "no snapshot of the same moment"),
         ("volume clone images/top@s new", "file of a pool"),
@@ -426,6 +426,29 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         let refusal = shell(&cluster, &format!("xsan-cli snapshot rollback images/{data}@s --yes"));
         refusal.refused_with(&[Code::DiskIncomplete], &[&format!("file of images/{image}")]).unwrap();
     }
+    // Regression: a bind mount hid an overlay, and the clone of an overlay took the later target of a link.
+    let bound = cluster.directory().join("bound").display().to_string();
+    fs::create_dir(&bound).unwrap();
+    fs::write(file("below"), vec![0; MIB]).unwrap();
+    cluster.run("snapshot create images/below@s").unwrap();
+    run_tool("mount", ["--bind", &file(""), &bound]).unwrap();
+    let created = run_tool(
+        "qemu-img",
+        ["create", "-f", "qcow2", "-b", &format!("{bound}/below"), "-F", "raw", &file("above")],
+    );
+    run_tool("umount", ["-l", &bound]).and(created).unwrap();
+    run_tool("qemu-img", ["create", "-f", "qcow2", "-b", &link, "-F", "raw", &file("on-link")]).unwrap();
+    cluster.run("snapshot create images/on-link@s --alone").unwrap();
+    fs::remove_file(&link).unwrap();
+    std::os::unix::fs::symlink(file("below"), &link).unwrap();
+    for line in ["volume clone images/on-link@s images/wrong", "snapshot rollback images/on-link@s --yes"] {
+        shell(&cluster, &format!("xsan-cli {line}"))
+            .refused_with(&[Code::DiskIncomplete], &["is a link"])
+            .unwrap();
+    }
+    run_tool("qemu-io", ["-f", "raw", "-c", "write 0 4k", &file("below")]).unwrap();
+    let refusal = shell(&cluster, "xsan-cli snapshot rollback images/below@s --yes");
+    refusal.refused_with(&[Code::DiskIncomplete], &["images/above"]).unwrap();
     // The record of an overlay ends with its header.
     let roll_back = || shell(&cluster, "xsan-cli snapshot rollback images/base.qed@s --yes");
     let header = cluster.content(0, "images/top.qed", 4096).unwrap();
@@ -472,7 +495,7 @@ fn no_earlier_state_of_an_overlay_builds_on_a_live_backing_file() {
         Ok(if info.contains("(exclusive") { Look::Done(()) } else { Look::NotYet(info) })
     })
     .unwrap();
-    roll_back().refused_with(&[Code::DiskIncomplete], &["is the backing file of images/held"]).unwrap();
+    roll_back().refused_with(&[Code::DiskIncomplete], &["file of images/held"]).unwrap();
     drop(qemu);
     // A guest has written the header of an overlay to its raw disk.
     run_tool("qemu-img", ["create", "-f", "qcow2", "-b", "base", "-F", "raw", &file("disk.raw")]).unwrap();

@@ -367,8 +367,12 @@ fn backing_files_are_neither_rolled_back_alone_nor_deleted() {
         .unwrap();
     lab.run(1, "qemu-io -f raw -c 'write 0 4k' /run/xsan/pools/pool/web").unwrap();
     // Regression: the rollback changed the backing file of an overlay that no guest has.
-    lab.wait_for(2, "xsan-cli vm rollback --yes web before", "pool/web is the backing file of pool/web.top")
-        .unwrap();
+    lab.wait_for(
+        2,
+        "xsan-cli vm rollback --yes web before",
+        "pool/web is a backing file or data file of pool/web.top",
+    )
+    .unwrap();
     lab.run(1, "xsan-cli snapshot delete --yes pool/web.top@between; rm /run/xsan/pools/pool/web.top")
         .unwrap();
     lab.wait_for(2, "xsan-cli vm rollback --yes web before", "rolled back to pool/web@before").unwrap();
@@ -388,7 +392,14 @@ fn backing_files_are_neither_rolled_back_alone_nor_deleted() {
         "xsan-cli snapshot create pool/base@old; qemu-io -f raw -c 'write 0 4k' /run/xsan/pools/pool/base",
     )
     .unwrap();
-    lab.refuses(2, "xsan-cli snapshot rollback --yes pool/base@old", "pool/base is the backing file of");
+    lab.refuses(
+        2,
+        "xsan-cli snapshot rollback --yes pool/base@old",
+        "pool/base is a backing file or data file of",
+    );
+    // Regression: the snapshot of the guest had only the tables of its disk.
+    lab.run(1, "cd /run/xsan/pools/pool; qemu-img create -f qcow2 -o data_file=$PWD/data clone 1M").unwrap();
+    lab.wait_for(1, "! xsan-cli vm snapshot clone tables 2>&1", "would lack pool/data").unwrap();
 }
 
 /// The guest restarted on the backing file of its new overlay, and so without its last writes.

@@ -20,8 +20,8 @@ use crate::observe::plans::shortened;
 
 /// Longest wait for the detaches that follow the checks.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
-const REMEDY: &str = "delete the overlays that are left over, or make a new disk with xsan-cli volume clone; \
-                      if you roll all its overlays back too, run xsan-cli snapshot rollback with --alone";
+const REMEDY: &str = "make a new disk with xsan-cli volume clone, or delete those images if they are left over; \
+                      if you roll them back too, run xsan-cli snapshot rollback with --alone";
 const UNREADABLE_REMEDY: &str = "try again through another node, or when that file can be opened; \
                                  if it is no such overlay, run xsan-cli snapshot rollback with --alone";
 
@@ -80,9 +80,10 @@ pub(crate) async fn check_roll_back(
             check_backing_files(context, then.id, snapshots).await?;
             let overlays = other_overlays((&state, &headers), caller, file, &files);
             let (problem, remedy) = match headers.unreadable.first() {
-                _ if !overlays.is_empty() => {
-                    (format!("{} is the backing file of {}", file.name, shortened(overlays)), REMEDY)
-                }
+                _ if !overlays.is_empty() => (
+                    format!("{} is a backing file or data file of {}", file.name, shortened(overlays)),
+                    REMEDY,
+                ),
                 Some(Unreadable { id, code }) => {
                     let other = shown(caller, &volumes[id]);
                     let problem = format!(
