@@ -378,15 +378,27 @@ impl DiskRing {
 
     /// Appends the completed operations to `out`. Does not enter the kernel.
     pub fn completions(&mut self, out: &mut Vec<Completed>) {
-        let mut now_ns = None;
-        while let Some((index, result)) = self.next_result() {
+        self.completions_while(out, |_| true);
+    }
+
+    /// Like `completions`, but it stops behind an operation for which `goes_on` is false. Returns whether it has.
+    pub fn completions_while(
+        &mut self,
+        out: &mut Vec<Completed>,
+        mut goes_on: impl FnMut(&Completed) -> bool,
+    ) -> bool {
+        let (mut now_ns, mut has_stopped) = (None, false);
+        while !has_stopped && let Some((index, result)) = self.next_result() {
             let operation = self.operations[index as usize].as_ref().expect("the operation is in flight");
             self.slots[operation.device].in_kernel -= 1;
-            out.extend(self.on_result(index, result, *now_ns.get_or_insert_with(os::boottime_ns)));
+            let completed = self.on_result(index, result, *now_ns.get_or_insert_with(os::boottime_ns));
+            has_stopped = completed.as_ref().is_some_and(|one| !goes_on(one));
+            out.extend(completed);
         }
         if self.has_retired {
             self.free_retired_slots();
         }
+        has_stopped
     }
 
     fn next_result(&mut self) -> Option<(u32, i32)> {

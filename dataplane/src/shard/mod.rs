@@ -1,7 +1,7 @@
 //! Shard: the thread of one pinned core and everything it owns. It turns events into actions, in turns.
 //!
 //! Each turn has these steps:
-//! 1. It takes all waiting events: frames, requests, messages and device completions.
+//! 1. It takes all waiting events: frames, requests, messages and device completions, but only 256 KiB of reads.
 //! 2. It runs the state machines on them and carries out the resulting actions.
 //! 3. It issues one journal append per store and one send per connection. One system call submits them all.
 //!

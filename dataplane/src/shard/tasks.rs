@@ -14,6 +14,7 @@ use xsan_trust::{Guard, Proof};
 
 use super::dialling::FileWarnings;
 use super::mailbox::MeshEnd;
+use super::turn::TurnEnd;
 use super::{Event, Handle, Identity, Message, Shard};
 use crate::disk::eventfd::EventFd;
 use crate::disk::polling::Poller;
@@ -44,7 +45,7 @@ async fn run_turns(
     handle: &Handle,
     mesh: &RefCell<MeshEnd<Message>>,
     own: ShardIndex,
-    mut turn: impl FnMut(&mut VecDeque<Event>),
+    mut turn: impl FnMut(&mut VecDeque<Event>) -> TurnEnd,
 ) {
     let reactor = Reactor::of_thread();
     let pause = EventFd::new().expect("a starting process has free file descriptors");
@@ -81,7 +82,13 @@ async fn run_turns(
         mesh.borrow().unpark();
         receive(handle, mesh, own);
         std::mem::swap(&mut events, &mut *handle.0.events.borrow_mut());
-        turn(&mut events);
+        if turn(&mut events) == TurnEnd::Early {
+            handle.0.wake.notify();
+            if let Some(reactor) = &reactor {
+                turns_at_once = 0;
+                reactor.round().await;
+            }
+        }
     }
 }
 
@@ -275,6 +282,7 @@ mod tests {
                         other.send(ShardIndex(0), Message::StatusDue);
                         other.flush();
                         assert!(begin.elapsed() < 50 * TICK, "the timer is late");
+                        TurnEnd::Complete
                     }));
                 poll_fn(|context| match fired.get() {
                     true => Poll::Ready(()),

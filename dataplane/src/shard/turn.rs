@@ -14,9 +14,21 @@ use crate::net::frame::Meta;
 use crate::stats::{Counter, Stage};
 use crate::volume::pending::Destination;
 
+/// A turn ends early when it has checked this many bytes of reads.
+/// Rejected: also after 8 or 16 small reads. That made these no faster.
+const READ_BYTES_PER_TURN: usize = 256 << 10;
+
+/// How a turn has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TurnEnd {
+    Complete,
+    /// Further reads may have completed. The clients get their answers first, so that the devices get new work meanwhile.
+    Early,
+}
+
 impl Shard {
     /// Runs one turn over `events`.
-    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) {
+    pub(super) fn turn(&mut self, events: &mut VecDeque<Event>) -> TurnEnd {
         self.stats.borrow_mut().add(Counter::Turns, 1);
         // All events have arrived before this time. So a lease that is valid now was valid during their requests.
         self.now_ns = os::boottime_ns();
@@ -24,7 +36,7 @@ impl Shard {
         for event in events.drain(..) {
             self.on_event(event);
         }
-        self.run_stores();
+        let end = self.run_stores();
         self.end_stores();
         self.send_proposals();
         // Other shards come first, because their work then overlaps with the submission.
@@ -36,6 +48,7 @@ impl Shard {
         if let Some(ring) = &mut self.ring {
             ring.flush_submissions();
         }
+        end
     }
 
     fn on_event(&mut self, event: Event) {
@@ -213,10 +226,16 @@ impl Shard {
     }
 
     /// Passes the ring's completions to the stores.
-    fn run_stores(&mut self) {
-        let Some(ring) = &mut self.ring else { return };
+    fn run_stores(&mut self) -> TurnEnd {
+        let Some(ring) = &mut self.ring else { return TurnEnd::Complete };
         let mut completions = std::mem::take(&mut self.scratch.completions);
-        ring.completions(&mut completions);
+        let mut read_bytes = 0;
+        let has_stopped = ring.completions_while(&mut completions, |one| {
+            if let Ok(DiskOk::Read(buffer)) = &one.completion.result {
+                read_bytes += buffer.len();
+            }
+            read_bytes < READ_BYTES_PER_TURN
+        });
         for Completed { slot, took_ns, completion } in completions.drain(..) {
             let store = self.slot_owners[slot];
             let stage = match &completion.result {
@@ -242,6 +261,7 @@ impl Shard {
             self.driver.on_disk(store, completion);
         }
         self.scratch.completions = completions;
+        if has_stopped { TurnEnd::Early } else { TurnEnd::Complete }
     }
 
     /// Ends the turn of the state machines, and queues the stores' operations of this turn.

@@ -3,6 +3,9 @@
 //! A flush takes as long as the device needs to write its cache, and many devices serve nothing else meanwhile.
 //! Devices differ by a factor of a hundred in that. So the limit follows the times of the earlier flushes.
 //!
+//! The length of the flushes is the tail of the latency. So a *short flush* comes sooner, if its fixed time costs little:
+//! it takes twice that time, and follows a pause of ten times as long.
+//!
 //! `operations` counts the writes and flushes, and `engine` starts the flushes that are due.
 
 use xsan_formats::units::PAGE_SIZE;
@@ -18,6 +21,12 @@ const GOAL_NS: u64 = 2_000_000;
 const GOAL_FACTOR: u64 = 4;
 /// A flush of fewer pages shows the time that every flush takes.
 const LIGHT_PAGES: u64 = 64;
+/// The least work of a short flush.
+const SHORT_MIN: u64 = 16;
+/// A short flush should take this many times the fixed time.
+const SHORT_FACTOR: u64 = 2;
+/// The pause before it is this many times the fixed time, and at least `GOAL_NS`.
+const PAUSE_FACTOR: u64 = 10;
 
 /// The state of one device.
 #[derive(Debug)]
@@ -25,6 +34,11 @@ pub(super) struct Unflushed {
     /// The work since the start of the last flush.
     pages: u64,
     limit: u64,
+    /// The work of a short flush.
+    short_limit: u64,
+    /// The end of the last flush, and whether the pause since then allows a short one.
+    ended_ns: u64,
+    has_paused: bool,
     flushes_in_flight: u32,
     /// The work of the flushes in flight, and the start of the first one.
     covered: u64,
@@ -38,6 +52,9 @@ impl Default for Unflushed {
         Self {
             pages: 0,
             limit: 4 * LIMIT_MIN,
+            short_limit: LIGHT_PAGES,
+            ended_ns: 0,
+            has_paused: false,
             flushes_in_flight: 0,
             covered: 0,
             began_ns: None,
@@ -62,11 +79,25 @@ impl Unflushed {
 
     /// Learns from the flushes that have ended. A turn calls this before it starts others.
     pub fn note_ends(&mut self, now_ns: u64) {
-        let Some(began_ns) = self.began_ns.take_if(|_| self.flushes_in_flight == 0) else { return };
-        let (took_ns, pages) = ((now_ns - began_ns).max(1), std::mem::take(&mut self.covered));
-        if pages < LIGHT_PAGES {
+        if let Some(began_ns) = self.began_ns.take_if(|_| self.flushes_in_flight == 0) {
+            self.ended_ns = now_ns;
+            let pages = std::mem::take(&mut self.covered);
+            self.learn(pages, (now_ns - began_ns).max(1));
+        }
+        let pause_end_ns = |least| self.ended_ns + GOAL_NS.max(PAUSE_FACTOR * least);
+        self.has_paused = self.least_ns.is_some_and(|least| now_ns >= pause_end_ns(least));
+    }
+
+    fn learn(&mut self, pages: u64, took_ns: u64) {
+        if pages < LIGHT_PAGES.min(self.short_limit) {
             // It rises slowly, because a light flush may wait for the work of others on the same disk.
             self.least_ns = Some(self.least_ns.map_or(took_ns, |least| took_ns.min(least + least / 16 + 1)));
+        } else if let Some(least_ns) = self.least_ns.filter(|_| pages >= self.short_limit) {
+            let fitting = pages.saturating_mul(SHORT_FACTOR * least_ns) / took_ns;
+            self.short_limit =
+                fitting.clamp(self.short_limit / 2, 2 * self.short_limit).clamp(SHORT_MIN, self.limit);
+        }
+        if pages < LIGHT_PAGES {
             return;
         }
         let goal_ns = GOAL_NS.max(GOAL_FACTOR * self.least_ns.unwrap_or(0));
@@ -84,7 +115,8 @@ impl Unflushed {
     }
 
     pub const fn is_flush_due(&self) -> bool {
-        self.pages >= self.limit && self.flushes_in_flight == 0
+        (self.pages >= self.limit || self.has_paused && self.pages >= self.short_limit)
+            && self.flushes_in_flight == 0
     }
 }
 
@@ -94,13 +126,19 @@ mod tests {
 
     /// Appends to a device whose flush takes a fixed time and a time for each page. Returns the last flush's time.
     fn settled_flush_ns(fixed_ns: u64, page_ns: u64) -> u64 {
+        settled_at_pace(fixed_ns, page_ns, 0)
+    }
+
+    /// The same with a pause after each append.
+    fn settled_at_pace(fixed_ns: u64, page_ns: u64, pause_ns: u64) -> u64 {
         let (mut device, mut now_ns, mut took_ns) = (Unflushed::default(), 0, 0);
         for round in 0..40 {
             let mut pages = 0;
             // A destage cycle also flushes single checkpoints.
             while pages == 0 || round % 2 == 1 && !device.is_flush_due() {
                 device.on_write(PAGE_SIZE, true);
-                pages += 1;
+                (pages, now_ns) = (pages + 1, now_ns + pause_ns);
+                device.note_ends(now_ns);
             }
             device.on_flush();
             device.note_starts(now_ns);
@@ -120,5 +158,16 @@ mod tests {
         assert!(is_near(settled_flush_ns(5_000_000, 3_000), GOAL_FACTOR * 5_000_000), "each flush is slow");
         assert_eq!(settled_flush_ns(100_000, 1), 100_000 + LIMIT_MAX, "a flush costs nothing");
         assert_eq!(settled_flush_ns(100_000, 50_000), 100_000 + LIMIT_MIN * 50_000, "each page is slow");
+    }
+
+    #[test]
+    fn a_light_load_gets_short_flushes() {
+        let is_near = |found: u64, wanted: u64| found.abs_diff(wanted) < wanted / 10;
+        assert!(is_near(settled_at_pace(100_000, 3_000, 200_000), SHORT_FACTOR * 100_000));
+        assert!(
+            is_near(settled_at_pace(5_000_000, 3_000, 200_000), SHORT_FACTOR * 5_000_000),
+            "each flush is slow"
+        );
+        assert!(is_near(settled_at_pace(100_000, 3_000, 10_000), 700_000), "a pause brings 200 pages");
     }
 }
