@@ -290,12 +290,22 @@ impl FileSystem {
     /// A file whose first content is not published yet gets the change with that content. Unpacking a tree
     /// would otherwise wait for stable media four more times for each file.
     pub async fn set_inode(&self, set: SetInode) -> Result<Inode> {
-        let Some(file) = self.session().await?.files.get(set.inode) else {
-            return self.inode(set).await;
+        Ok(self.set_inode_aged(set).await?.0)
+    }
+
+    /// Like `set_inode`. Also returns the age of the other attributes, because a deferred change needs no request.
+    pub async fn set_inode_aged(&self, set: SetInode) -> Result<(Inode, Duration)> {
+        let session = self.session().await?;
+        let is_deferred = match session.files.get(set.inode) {
+            Some(file) => detach(async move { Ok(file.defer(set).await) }).await?,
+            None => false,
         };
-        match detach(async move { Ok(file.defer(set).await) }).await? {
-            true => self.inode(GetInode { inode: set.inode }).await,
-            false => self.inode(set).await,
+        if !is_deferred {
+            return Ok((self.inode(set).await?, Duration::ZERO));
+        }
+        match session.cache.as_ref().and_then(|cache| cache.attributes(set.inode)) {
+            Some((inode, age)) => Ok((session.files.merge(inode), age)),
+            None => Ok((self.inode(GetInode { inode: set.inode }).await?, Duration::ZERO)),
         }
     }
 

@@ -114,13 +114,13 @@ impl Mounted {
         }
     }
 
-    /// `set` is `None` if only the size changes.
+    /// `set` is `None` if only the size changes. Returns the attributes, and the time for which they hold.
     pub async fn set_attributes(
         &self,
         inode: u64,
         size: Option<(u64, Option<FileHandle>)>,
         set: Option<SetInode>,
-    ) -> Result<Inode> {
+    ) -> Result<(Inode, Duration)> {
         snapshots::refuse_change(inode)?;
         if let Some((size_bytes, handle)) = size {
             let file = match handle {
@@ -130,8 +130,11 @@ impl Mounted {
             file.set_size(size_bytes).await?;
             self.inodes.on_written(&file);
         }
-        let Some(set) = set else { return self.inode(GetInode { inode }).await };
-        self.present(self.files.set_inode(set).await?).await
+        let (inode, age) = match set {
+            Some(set) => self.files.set_inode_aged(set).await?,
+            None => (self.files.inode(GetInode { inode }).await?, Duration::ZERO),
+        };
+        Ok((self.present(inode).await?, self.view.attributes_valid.saturating_sub(age)))
     }
 
     /// Returns the quota that counts an inode.

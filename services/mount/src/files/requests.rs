@@ -243,9 +243,12 @@ impl Filesystem for Requests {
         let set = SetInode { inode, permissions, uid, gid, accessed, modified };
         let set = Some(set).filter(|set| size.is_none() || *set != SetInode { inode, ..SetInode::default() });
         let size = size.map(|size| (size, handle));
-        answer!(self, request, reply, |mounted| mounted.set_attributes(inode, size, set).await?, |inode| {
+        answer!(self, request, reply, |mounted| mounted.set_attributes(inode, size, set).await?, |(
+            inode,
+            valid,
+        )| {
             mounted.inodes.on_shown(&inode, 0);
-            reply.attr(&mounted.view.attributes_valid, &mounted.view.attributes(&inode));
+            reply.attr(&valid, &mounted.view.attributes(&inode));
         });
     }
 

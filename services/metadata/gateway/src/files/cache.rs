@@ -149,6 +149,13 @@ impl Cache {
         Some((attributes.inode.clone()?, self.age(attributes.asked)?))
     }
 
+    /// Returns the attributes of an inode, and their age.
+    pub fn attributes(&self, inode: u64) -> Option<(Inode, Duration)> {
+        let state = lock(&self.state);
+        let attributes = state.inodes.get(&inode)?;
+        Some((attributes.inode.clone()?, self.age(attributes.asked)?))
+    }
+
     pub fn acl(&self, inode: u64) -> Option<Bytes> {
         let state = lock(&self.state);
         let attributes = state.inodes.get(&inode)?;
