@@ -1,6 +1,6 @@
 //! `objects`: the speed of XSAN and of any other S3 server, takeovers under load, and a store with many keys.
 
-mod s3;
+pub mod s3;
 mod speed;
 
 use std::path::PathBuf;

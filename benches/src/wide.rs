@@ -1,5 +1,8 @@
 //! `wide`: the time of each feature beside that of its limit, the worst ratio first.
 
+mod backups;
+mod objects;
+
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -28,13 +31,19 @@ enum Case {
     Discards,
     Transfers,
     Mount,
+    Objects,
+    Backups,
     Removal,
     Mirror,
 }
 
 #[derive(Args)]
 pub struct Arguments {
-    #[arg(long, value_delimiter = ',', default_value = "growth,discards,transfers,mount,removal,mirror")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "growth,discards,transfers,mount,objects,backups,removal,mirror"
+    )]
     cases: Vec<Case>,
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     repeats: u8,
@@ -107,6 +116,8 @@ pub fn run(Arguments { cases, repeats }: Arguments) -> Result<()> {
             Case::Discards => discards(&cluster, &host, &mut report)?,
             Case::Transfers => transfers(&cluster, &mut report)?,
             Case::Mount => mount(&cluster, &host, &mut report)?,
+            Case::Objects => objects::measure(&cluster, &host, &mut report)?,
+            Case::Backups => backups::measure(&cluster, &mut report)?,
             Case::Removal | Case::Mirror => {}
         }
     }

@@ -17,10 +17,10 @@ pub fn start(file_size: &str) -> Result<Cluster> {
     Cluster::start_with(3, options(file_size))
 }
 
-/// Creates the only bucket or file system of a cluster, with three replicas. `noun` is `bucket` or `fs`.
+/// Creates the only bucket or the only file system of a cluster, with three replicas. `noun` is `bucket` or `fs`.
 pub fn create_replicated(cluster: &Cluster, noun: &str, name: &str) -> Result<()> {
-    cluster.run("policy create three --replica-count 3")?;
-    cluster.run(&format!("{noun} create {name} --policy three")).map(drop)
+    cluster.run(&format!("policy create three-{noun} --replica-count 3"))?;
+    cluster.run(&format!("{noun} create {name} --policy three-{noun}")).map(drop)
 }
 
 /// The processes of this name of all nodes.

@@ -25,7 +25,7 @@ pub struct Arguments {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=999))]
     pub gib: u64,
     /// Number of measurements per result; the report shows their median
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=99))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=99))]
     pub repeats: u64,
     /// Measure only these tables of the report, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -79,12 +79,12 @@ impl Arguments {
     /// A chosen system has no programs.
     pub fn systems(&self) -> Result<Vec<System>> {
         use System::{
-            Other, QemuNbd, Raw, RawFlushed, VitastorAll, VitastorNone, Xsan, XsanHome, XsanNoCache,
-            XsanUsual,
+            Other, QemuNbd, Raw, RawFlushed, Vitastor, VitastorNoCache, VitastorTuned, Xsan, XsanHome,
+            XsanNoCache, XsanUsual,
         };
         let missing_option = |system: System| match system {
             Other if self.programs.is_none() => Some("--against or --programs"),
-            VitastorNone | VitastorAll if self.vitastor.is_none() => Some("--vitastor"),
+            _ if system.is_vitastor() && self.vitastor.is_none() => Some("--vitastor"),
             _ => None,
         };
         for system in &self.systems {
@@ -98,9 +98,10 @@ impl Arguments {
             RawFlushed,
             Other,
             Xsan,
-            VitastorNone,
+            VitastorTuned,
             XsanUsual,
-            VitastorAll,
+            Vitastor,
+            VitastorNoCache,
             XsanHome,
             XsanNoCache,
         ];
@@ -190,7 +191,7 @@ mod tests {
         let count = |options| Arguments::of(options).systems().map(|systems| systems.len()).ok();
         assert_eq!(count("--vitastor a --programs b"), Some(System::value_variants().len()));
         assert_eq!(
-            (count(""), count("--systems xsan"), count("--systems vitastor-all")),
+            (count(""), count("--systems xsan"), count("--systems vitastor")),
             (Some(7), Some(1), None)
         );
     }

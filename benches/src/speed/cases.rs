@@ -72,6 +72,9 @@ const WRITE_1: Work = Work::small("randwrite", 1, Measure::Latency);
 const WRITE_32: Work = Work::small("randwrite", 32, Measure::Rate);
 const READ_1: Work = Work::small("randread", 1, Measure::Latency);
 const READ_32: Work = Work::small("randread", 32, Measure::Rate);
+const WRITE_64K: Work = Work { block_bytes: 64 * KIB, depth: 16, ..WRITE_32 };
+const READ_64K: Work = Work { pattern: "randread", ..WRITE_64K };
+const SEQUENTIAL_READ: Work = Work { pattern: "read", ..SEQUENTIAL_WRITE };
 const FSYNC: Work = Work { measure: Measure::LatencyWithFsync, ..WRITE_1 };
 const SUSTAINED: Work = Work { is_long: true, measure: Measure::Sustained, ..WRITE_32 };
 const MIXED: Work = Work { is_long: true, ..Work::small("randrw", 32, Measure::ReadTail) };
@@ -87,23 +90,27 @@ pub const CASES: &[Case] = &[
     Case::new("read-1", "4 KiB random read, depth 1", READ_1),
     Case::new("read-32", "4 KiB random read, depth 32", READ_32),
     Case::new("read-128", "4 KiB random read, depth 128", Work { depth: 128, ..READ_32 }),
-    Case::new(
-        "write-64k",
-        "64 KiB random write, depth 16",
-        Work { block_bytes: 64 * KIB, depth: 16, ..WRITE_32 },
-    ),
+    Case::new("write-64k", "64 KiB random write, depth 16", WRITE_64K),
+    Case::new("read-64k", "64 KiB random read, depth 16", READ_64K),
     Case::new("write-1m", "1 MiB sequential write, depth 8", SEQUENTIAL_WRITE),
-    Case::new("read-1m", "1 MiB sequential read, depth 8", Work { pattern: "read", ..SEQUENTIAL_WRITE }),
+    Case::new("read-1m", "1 MiB sequential read, depth 8", SEQUENTIAL_READ),
     Case::new("fsync", "4 KiB random write with fsync, depth 1", FSYNC),
     Case::new("socket", "4 KiB random write, depth 32, over a Unix socket", WRITE_32.on(Setup::Socket)),
     Case::new("vhost-write-1", "4 KiB random write, depth 1, vhost-user-blk", WRITE_1.on(Setup::Vhost)),
     Case::new("vhost-write-32", "4 KiB random write, depth 32, vhost-user-blk", WRITE_32.on(Setup::Vhost)),
     Case::new("vhost-read-1", "4 KiB random read, depth 1, vhost-user-blk", READ_1.on(Setup::Vhost)),
     Case::new("vhost-read-32", "4 KiB random read, depth 32, vhost-user-blk", READ_32.on(Setup::Vhost)),
+    Case::new("vhost-write-64k", "64 KiB random write, depth 16, vhost-user-blk", WRITE_64K.on(Setup::Vhost)),
+    Case::new("vhost-read-64k", "64 KiB random read, depth 16, vhost-user-blk", READ_64K.on(Setup::Vhost)),
     Case::new(
         "vhost-write-1m",
         "1 MiB sequential write, depth 8, vhost-user-blk",
         SEQUENTIAL_WRITE.on(Setup::Vhost),
+    ),
+    Case::new(
+        "vhost-read-1m",
+        "1 MiB sequential read, depth 8, vhost-user-blk",
+        SEQUENTIAL_READ.on(Setup::Vhost),
     ),
     Case::new(
         "vhost-fsync",
@@ -167,7 +174,12 @@ impl Case {
 
     /// The case with the same load on the usual protocol of a system.
     pub fn with_one_client(&self) -> Option<Self> {
-        let work = self.work?.on(Setup::OneClient);
+        self.on(Setup::OneClient)
+    }
+
+    /// The case with the same load in another setup.
+    pub fn on(&self, setup: Setup) -> Option<Self> {
+        let work = self.work?.on(setup);
         CASES.iter().copied().find(|case| case.work == Some(work))
     }
 }
@@ -210,7 +222,7 @@ impl Work {
 
     /// Whether the report shows the p99 of its writes. Destage and its flushes decide that.
     pub fn has_write_tail(&self) -> bool {
-        self.is_long || self.is_large_write()
+        self.is_long || self.is_large_write() || self.is_write() && self.measure == Measure::Latency
     }
 
     /// Whether the costs include the work that the load leaves in the journals.

@@ -1,78 +1,88 @@
 //! XSAN's goals beside Vitastor, and the table that shows whether a run met them.
+//!
+//! Each row takes the better one of Vitastor's two settings that honour flushes.
 
-use crate::shared::rounds::Figure;
-use crate::shared::table::Rows;
+use crate::shared::table::{DASH, Rows, show};
 use crate::speed::Measured;
-use crate::speed::cases::{Case, Measure};
+use crate::speed::cases::{Case, Measure, Setup};
 use crate::speed::results::Metric;
-use crate::speed::systems::System::{self, VitastorAll, VitastorNone, XsanHome, XsanUsual};
+use crate::speed::systems::System::{self, Vitastor, VitastorTuned, XsanUsual};
 
-/// A limit for the ratio of one figure of XSAN to that of Vitastor.
+/// One figure of XSAN beside that of Vitastor.
 #[derive(Clone, Copy, Debug)]
 pub struct Goal {
     case: &'static str,
     metric: Metric,
-    xsan: System,
-    vitastor: System,
-    /// An upper limit for a time or a cost, and a lower limit for a rate.
-    limit: f64,
+    /// How many times better XSAN should be, with a pool's file and with vhost-user-blk.
+    factors: [f64; 2],
 }
 
 pub const GOALS: &[Goal] = &[
-    Goal::usual("read-32", Metric::Result, VitastorAll, 1.2),
-    Goal::usual("read-32", Metric::Cpu, VitastorAll, 0.8),
-    Goal::usual("write-32", Metric::Result, VitastorNone, 1.2),
-    Goal::usual("write-32", Metric::Cpu, VitastorNone, 0.8),
-    Goal::usual("read-1m", Metric::Result, VitastorAll, 1.0),
-    Goal::usual("write-1", Metric::Result, VitastorNone, 1.1),
-    Goal::usual("fsync", Metric::Result, VitastorNone, 1.0),
-    Goal { xsan: XsanHome, ..Goal::usual("vhost-read-32", Metric::Result, VitastorAll, 1.7) },
+    Goal::new("read-1", Metric::Result, [1.4, 2.2]),
+    Goal::new("read-32", Metric::Result, [1.4, 2.3]),
+    Goal::new("read-64k", Metric::Result, [0.9, 1.0]),
+    Goal::new("read-1m", Metric::Result, [1.7, 2.0]),
+    Goal::new("write-1", Metric::Result, [1.4, 1.8]),
+    Goal::new("write-1", Metric::WriteTail, [0.9, 0.9]),
+    Goal::new("fsync", Metric::Result, [1.15, 1.3]),
+    Goal::new("write-32", Metric::Result, [1.6, 1.8]),
+    Goal::new("write-64k", Metric::Result, [1.0, 1.0]),
+    Goal::new("write-1m", Metric::Result, [1.0, 1.0]),
+    Goal::new("snapshot", Metric::Result, [1.0, 1.0]),
+    Goal::new("mixed", Metric::Result, [0.9, 0.9]),
+    Goal::new("read-32", Metric::Cpu, [2.0, 3.4]),
+    Goal::new("write-32", Metric::Cpu, [2.0, 2.9]),
 ];
 
-/// One row for each goal of which all sides were measured.
-pub fn table(measured: &Measured) -> Rows {
-    let heads = ["work", "XSAN", "Vitastor", "ratio", "repeats", "goal", "result"];
-    let rows = GOALS.iter().filter_map(|goal| goal.row(measured));
+/// One row for each goal that was measured on both systems. With `verdicts`, each ratio has its goal beside it.
+pub fn table(measured: &Measured, verdicts: bool) -> Rows {
+    let heads = ["work", "XSAN, file", "XSAN, vhost-user", "Vitastor", "file: factor", "vhost-user: factor"];
+    let rows = GOALS.iter().filter_map(|goal| goal.row(measured, verdicts));
     std::iter::once(Vec::from(heads.map(str::to_owned))).chain(rows).collect()
 }
 
 impl Goal {
-    const fn usual(case: &'static str, metric: Metric, vitastor: System, limit: f64) -> Self {
-        Self { case, metric, xsan: XsanUsual, vitastor, limit }
+    const fn new(case: &'static str, metric: Metric, factors: [f64; 2]) -> Self {
+        Self { case, metric, factors }
     }
 
-    /// The case of XSAN, and that of Vitastor.
-    pub fn sides(&self) -> impl Iterator<Item = (System, Case)> + use<> {
+    /// The two paths of XSAN, and the two settings of Vitastor.
+    pub fn sides(&self) -> [(System, Case); 4] {
         let case = Case::named(self.case);
-        std::iter::once((self.xsan, case)).chain(case.with_one_client().map(|case| (self.vitastor, case)))
+        let vhost = case.on(Setup::Vhost).expect("each goal has a case for vhost-user-blk");
+        [(XsanUsual, case), (XsanUsual, vhost), (Vitastor, case), (VitastorTuned, case)]
     }
 
-    fn row(&self, measured: &Measured) -> Option<Vec<String>> {
+    fn row(&self, measured: &Measured, verdicts: bool) -> Option<Vec<String>> {
         let case = Case::named(self.case);
         let (name, measure) = match self.metric {
-            Metric::Cpu => (format!("{}, CPU of the servers", case.title), Measure::Latency),
+            Metric::Cpu => (format!("{}, CPU time", case.title), Measure::Latency),
+            Metric::WriteTail => (format!("{}, p99", case.title), Measure::Latency),
             _ => (case.row_name(), case.work?.measure),
         };
-        let values = |(system, case): (System, Case)| {
-            Some(measured.get(&system)?.values(case.name, self.metric).to_vec())
-                .filter(|values| !values.is_empty())
+        let [file, vhost, defaults, tuned] =
+            self.sides().map(|(system, case)| measured.get(&system)?.median(case.name, self.metric));
+        let factor =
+            |ours: f64, theirs: f64| if measure.is_latency() { theirs / ours } else { ours / theirs };
+        let (peer, mark) = match (defaults, tuned) {
+            (Some(defaults), Some(tuned)) if factor(tuned, defaults) <= 1.0 => (defaults, ""),
+            (_, Some(tuned)) => (tuned, ", tuned"),
+            (defaults, None) => (defaults?, ""),
         };
-        let sides = self.sides().map(values).collect::<Option<Vec<_>>>()?;
-        let [xsan, vitastor] = [0, 1].map(|side| Figure::of(sides[side].clone()).median);
-        let repeats =
-            Figure::of(sides[0].iter().zip(&sides[1]).map(|(ours, theirs)| ours / theirs).collect());
-        let ratio = xsan / vitastor;
-        let (sign, is_met) =
-            if measure.is_latency() { ('≤', ratio <= self.limit) } else { ('≥', ratio >= self.limit) };
-        let mode = if self.vitastor == VitastorAll { "all" } else { "none" };
+        file.or(vhost)?;
+        let verdict = |ours: Option<f64>, goal: f64| match ours.map(|ours| factor(ours, peer)) {
+            None => DASH.to_owned(),
+            Some(factor) if !verdicts => format!("{factor:.2}"),
+            Some(factor) if factor >= goal => format!("{factor:.2} ≥ {goal}"),
+            Some(factor) => format!("**{factor:.2} < {goal}**"),
+        };
         Some(vec![
             name,
-            measure.format(xsan),
-            format!("{} \"{mode}\"", measure.format(vitastor)),
-            format!("{ratio:.2}"),
-            format!("{:.2} to {:.2}", repeats.min, repeats.max),
-            format!("{sign} {}", self.limit),
-            if is_met { "met" } else { "**missed**" }.to_owned(),
+            show(file, |value| measure.format(value)),
+            show(vhost, |value| measure.format(value)),
+            measure.format(peer) + mark,
+            verdict(file, self.factors[0]),
+            verdict(vhost, self.factors[1]),
         ])
     }
 }
@@ -82,24 +92,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_an_upper_limit_and_rates_a_lower_one() {
+    fn each_row_takes_the_better_settings_of_the_peer() {
         let mut measured = Measured::new();
-        for (system, case, metric, values) in [
-            (XsanUsual, "write-1", Metric::Result, [60.0, 90.0, 50.0]),
-            (VitastorNone, "write-1", Metric::Result, [100.0; 3]),
-            (XsanUsual, "write-32", Metric::Result, [1100.0; 3]),
-            (VitastorNone, "write-32", Metric::Result, [1000.0; 3]),
-            (XsanUsual, "write-32", Metric::Cpu, [90.0; 3]),
-            (VitastorNone, "write-32", Metric::Cpu, [100.0; 3]),
-            (XsanHome, "vhost-read-32", Metric::Result, [1.0; 3]),
+        for (system, case, value) in [
+            (XsanUsual, "write-1", 60.0),
+            (XsanUsual, "vhost-write-1", 50.0),
+            (Vitastor, "write-1", 100.0),
+            (VitastorTuned, "write-1", 80.0),
+            (XsanUsual, "write-32", 1700.0),
+            (Vitastor, "write-32", 1000.0),
+            (VitastorTuned, "write-32", 900.0),
+            (XsanUsual, "vhost-read-32", 1.0),
         ] {
-            values.into_iter().for_each(|value| measured.entry(system).or_default().add(case, metric, value));
+            measured.entry(system).or_default().add(case, Metric::Result, value);
         }
-        let rows: Vec<String> = table(&measured)[1..].iter().map(|row| row[1..].join(" | ")).collect();
+        let rows = Vec::from_iter(table(&measured, true)[1..].iter().map(|row| row[1..].join(" | ")));
         let expected = [
-            "1,100/s | 1,000/s \"none\" | 1.10 | 1.10 to 1.10 | ≥ 1.2 | **missed**",
-            "90 µs | 100 µs \"none\" | 0.90 | 0.90 to 0.90 | ≤ 0.8 | **missed**",
-            "60 µs | 100 µs \"none\" | 0.60 | 0.50 to 0.90 | ≤ 1.1 | met",
+            "60 µs | 50 µs | 80 µs, tuned | **1.33 < 1.4** | **1.60 < 1.8**",
+            "1,700/s | – | 1,000/s | 1.70 ≥ 1.6 | –",
         ];
         assert_eq!(rows, expected);
     }

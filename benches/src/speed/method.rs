@@ -43,7 +43,7 @@ pub fn systems(arguments: &Arguments, measured: &Measured) -> String {
     }
     text += "\nXSAN has one shard on each node and the profile `dist`. fio reaches it over NBD on TCP.\n";
     if measured.contains_key(&System::XsanUsual) {
-        text += "With \"usual\", fio uses the file of a pool instead, and the cluster is secure.\n";
+        text += "With \"usual\", the cluster is secure, and the volume is the file of a pool. fio uses that file.\n";
     }
     if measured.contains_key(&System::XsanHome) {
         text += "With \"home\", the policy has `--locality home`: a volume's primaries are on its client's node.\n";
@@ -55,9 +55,10 @@ pub fn systems(arguments: &Arguments, measured: &Measured) -> String {
         text += &format!(
             "\n[Vitastor](https://github.com/vitalif/vitastor) has three OSDs with its new store, {PG_COUNT} fixed \
              placement groups and no monitor.\n\
-             \"none\" and \"all\" are its modes of `immediate_commit`. Its objects have the default size of 128 KiB.\n\
-             With \"none\", its automatic flushes are rarer than by default: an OSD starts one after 8,192 writes.\n\
-             Its optional checksums are off, as by default. Zero-copy sends are off, because loopback copies anyway.\n\
+             Its objects have the default size of 128 KiB, and its optional checksums are off, as by default.\n\
+             With \"tuned\", its automatic flushes are rarer: an OSD starts one after 8,192 writes. \
+             Zero-copy sends are off then, because loopback copies anyway.\n\
+             With \"no cache\", its `immediate_commit` is \"all\".\n\
              A client reads from the OSD of its own host (`local_reads`), and has no write-back cache.\n\
              fio uses Vitastor's own engine, which talks to the OSDs without a gateway.\n"
         );
@@ -73,10 +74,15 @@ const fn flushes(system: System) -> &'static str {
              A store needs such flushes to reuse its journal."
         }
         System::QemuNbd => "A client's flush reaches the disk.",
-        System::XsanUsual | System::Xsan | System::XsanHome | System::Other | System::VitastorNone => {
+        System::XsanUsual
+        | System::Xsan
+        | System::XsanHome
+        | System::Other
+        | System::Vitastor
+        | System::VitastorTuned => {
             "A client's flush reaches the disks of all copies. Flushed writes survive a power failure."
         }
-        System::XsanNoCache | System::VitastorAll => {
+        System::XsanNoCache | System::VitastorNoCache => {
             "A client's flush never reaches a disk. On a disk with a volatile cache, a power failure loses data."
         }
     }

@@ -30,7 +30,7 @@ const fn usual_cases(system: System) -> (&'static [&'static str], &'static [&'st
     const REFERENCE: &[&str] =
         &["write-1", "write-32", "read-1", "read-32", "write-64k", "write-1m", "read-1m", "fsync"];
     match system {
-        System::XsanUsual => (&["read-1", "write-1m", "sustained", "mixed"], &["write-64k", "snapshot"]),
+        System::XsanUsual | System::Vitastor => (&[], &["sustained"]),
         System::Raw | System::QemuNbd => (&[], REFERENCE),
         System::RawFlushed => (&[], &["write-1", "write-32", "write-64k", "write-1m"]),
         System::Xsan | System::Other => (
@@ -57,19 +57,13 @@ const fn usual_cases(system: System) -> (&'static [&'static str], &'static [&'st
                 "idle",
             ],
         ),
-        System::XsanHome => (
-            &["vhost-write-1", "vhost-write-32", "vhost-read-1", "vhost-write-1m", "vhost-fsync"],
-            &["three-write-1", "three-write-32", "three-read-32", "five-read-1", "five-read-32"],
-        ),
-        System::XsanNoCache => (&[], &["write-1", "fsync", "sustained", "write-64k", "write-1m"]),
-        System::VitastorAll => (
-            &["read-1"],
-            &["write-1", "fsync", "write-32", "write-1m", "three-write-1", "three-write-32", "three-read-32"],
-        ),
-        System::VitastorNone => (
-            &["write-1m", "sustained", "mixed"],
-            &["write-64k", "snapshot", "three-write-1", "three-write-32"],
-        ),
+        System::XsanHome => {
+            (&[], &["three-write-1", "three-write-32", "three-read-32", "five-read-1", "five-read-32"])
+        }
+        System::XsanNoCache | System::VitastorNoCache => {
+            (&[], &["write-1", "fsync", "sustained", "write-64k", "write-1m"])
+        }
+        System::VitastorTuned => (&[], &["sustained", "three-write-1", "three-write-32", "three-read-32"]),
     }
 }
 
@@ -87,13 +81,13 @@ pub fn cases_of(arguments: &Arguments, system: System, repeat: u64) -> Vec<Case>
 }
 
 fn is_compared_in_goal(system: System, case: &Case) -> bool {
-    GOALS.iter().any(|goal| goal.sides().any(|side| side == (system, *case)))
+    GOALS.iter().any(|goal| goal.sides().contains(&(system, *case)))
 }
 
 fn supports(system: System, case: &Case) -> bool {
     let Some(work) = case.work else { return matches!(system, System::Xsan | System::Other) };
     match work.setup {
-        setup if system == System::XsanUsual => setup == Setup::OneClient,
+        setup if system == System::XsanUsual => matches!(setup, Setup::OneClient | Setup::Vhost),
         Setup::OneClient if work.follows_snapshot => system.is_xsan() || system.is_vitastor(),
         Setup::OneClient => system != System::RawFlushed || work.is_write(),
         Setup::ThreeClients => system.is_xsan() || system.is_vitastor(),
@@ -159,6 +153,6 @@ mod tests {
     fn vhost_is_measured_beside_nbd() {
         let names = names("--sections vhost", System::Xsan, 0);
         assert_eq!(names[..4], ["write-1", "write-32", "read-1", "read-32"]);
-        assert_eq!(names.len(), 12);
+        assert_eq!(names.len(), 14);
     }
 }

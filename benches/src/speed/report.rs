@@ -11,7 +11,9 @@ use crate::shared::table::{self, DASH, Rows, show};
 use crate::speed::cases::{CASES, Case, Measure, Setup, group_digits};
 use crate::speed::plot::{self, Line};
 use crate::speed::results::Metric;
-use crate::speed::systems::System::{self, Other, QemuNbd, Raw, RawFlushed, VitastorAll, VitastorNone};
+use crate::speed::systems::System::{
+    self, Other, QemuNbd, Raw, RawFlushed, Vitastor, VitastorNoCache, VitastorTuned,
+};
 use crate::speed::systems::System::{Xsan, XsanHome, XsanNoCache, XsanUsual};
 use crate::speed::{Arguments, Measured, goals, method};
 
@@ -24,7 +26,7 @@ const MISSED: &str = "**no**";
 const LINES_MAX: usize = 4;
 
 const GOALS: &str = "## Goals beside Vitastor\n\n\
-    XSAN takes the usual path, unless the row names vhost-user-blk. Writes are compared at like guarantees of a flush.";
+    A factor above 1 favours XSAN. Vitastor has its defaults, or its tuned settings if these were better.";
 const ONE_CLIENT: &str = "## One client\n\n\
     The ratio to raw fio uses the flushed file for writes. Three copies on one disk limit a rate of writes to 0.33.";
 const THREE_CLIENTS: &str = "## Three clients\n\n\
@@ -35,8 +37,7 @@ const FIVE_NODES: &str = "## Five nodes\n\n\
 const VHOST: &str = "## vhost-user-blk\n\n\
     The client runs on the host and uses one queue, through the crate `blkio`. NBD was measured with fio on the same volume.";
 const CPU: &str = "## Costs of one operation\n\n\
-    CPU time of all serving processes on all nodes, without the client. XSAN's includes its gateway.\n\
-    Vitastor's includes etcd, but not its client library, which does the work of a gateway.";
+    CPU time of the client and of all serving processes on all nodes. Vitastor's includes etcd.";
 const DEVICE_BYTES: &str = "Device bytes ÷ written bytes. They include all copies, the journal, and data that moved \
     to its final place meanwhile.\nFor sustained writes, both costs also include emptying the journals afterwards.";
 const SYSTEM_CALLS: &str = "System calls of all serving processes. They are counted in runs of their own, because counting takes time.";
@@ -48,8 +49,19 @@ struct Report<'a> {
 
 /// Draws the sustained writes of the most important systems; `None` if they were not measured.
 pub fn draw(arguments: &Arguments, measured: &Measured) -> Option<String> {
-    let systems =
-        [XsanUsual, Xsan, Other, VitastorNone, VitastorAll, XsanNoCache, RawFlushed, XsanHome, QemuNbd, Raw];
+    let systems = [
+        XsanUsual,
+        Xsan,
+        Other,
+        Vitastor,
+        VitastorTuned,
+        VitastorNoCache,
+        XsanNoCache,
+        RawFlushed,
+        XsanHome,
+        QemuNbd,
+        Raw,
+    ];
     let line =
         |system| Some(Line { name: arguments.name(system), rates: measured.get(&system)?.typical_run()? });
     let lines: Vec<Line<'_>> = systems.into_iter().filter_map(line).take(LINES_MAX).collect();
@@ -65,13 +77,13 @@ pub fn write(
 ) -> String {
     let report = Report { arguments, measured };
     let mut text = method::introduction(arguments) + &method::systems(arguments, measured);
-    table::add(&mut text, GOALS, &goals::table(measured));
+    table::add(&mut text, GOALS, &goals::table(measured, true));
     let ratios = [(Xsan, Raw), (Xsan, QemuNbd), (Xsan, Other)];
     table::add(&mut text, ONE_CLIENT, &report.results(&[Setup::OneClient, Setup::Socket], &ratios));
     if let Some(name) = plot.and_then(Path::file_name) {
         text += &picture(&name.to_string_lossy());
     }
-    let ratios = [(XsanHome, Xsan), (Xsan, Other), (Xsan, VitastorNone), (Xsan, VitastorAll)];
+    let ratios = [(XsanHome, Xsan), (Xsan, Other), (Xsan, VitastorTuned)];
     table::add(&mut text, THREE_CLIENTS, &report.results(&[Setup::ThreeClients], &ratios));
     table::add(&mut text, FIVE_NODES, &report.results(&[Setup::FiveNodes], &ratios));
     table::add(&mut text, VHOST, &report.vhost());

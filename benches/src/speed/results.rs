@@ -12,7 +12,7 @@ pub enum Metric {
     SlowestSecond,
     /// The p99 of the writes, in µs.
     WriteTail,
-    /// CPU time of all serving processes for each operation, in µs.
+    /// CPU time of the client and of all serving processes for each operation, in µs.
     Cpu,
     /// System calls of all serving processes for each operation.
     SystemCalls,
@@ -24,7 +24,7 @@ pub enum Metric {
     ControlProcess,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Results {
     /// Values of all repeats, by the name of their case.
     values: BTreeMap<(&'static str, Metric), Vec<f64>>,

@@ -88,7 +88,9 @@ impl Round<'_> {
         if work.follows_snapshot {
             storage.take_snapshot.context("the system has no snapshots")?()?;
         }
-        let costs = || anyhow::Ok((cpu(&storage.processes)?, written(&storage.data_processes)?));
+        let costs = || {
+            anyhow::Ok((cpu(&storage.processes)? + process::own_cpu()?, written(&storage.data_processes)?))
+        };
         let before = costs()?;
         let Some((result, outcomes)) = self.load(case, work, storage, results)? else { return Ok(()) };
         if work.counts_destage() {

@@ -18,7 +18,7 @@ use crate::shared::nodes::{self, children};
 use crate::speed::cases::{Case, Setup};
 use crate::speed::results::{Metric, Results};
 use crate::speed::round::{Round, Storage, cpu};
-use crate::speed::vitastor::{Commit, Vitastor};
+use crate::speed::vitastor::{Settings, Vitastor};
 
 /// Size of each region of three clients, and of the region on five nodes. Filling takes most of their time.
 const SMALL_REGION_BYTES: u64 = 256 << 20;
@@ -29,7 +29,7 @@ const HOME_POLICY: &str = "bench-home";
 /// The measured systems, in the order of their columns in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum System {
-    /// The file of a pool in a secure cluster, with the default policy
+    /// The file of a pool in a secure cluster, with the default policy; also by vhost-user-blk
     XsanUsual,
     /// fio on a file, with io_uring and O_DIRECT
     Raw,
@@ -45,10 +45,12 @@ pub enum System {
     XsanNoCache,
     /// Other programs of XSAN
     Other,
-    /// Vitastor, which flushes for its clients
-    VitastorNone,
+    /// Vitastor with its defaults. It flushes for its clients
+    Vitastor,
+    /// The same, with rarer automatic flushes
+    VitastorTuned,
     /// Vitastor for disks without a volatile cache
-    VitastorAll,
+    VitastorNoCache,
 }
 
 impl System {
@@ -62,8 +64,9 @@ impl System {
             Self::XsanHome => "XSAN, home",
             Self::XsanNoCache => "XSAN, no cache",
             Self::Other => "other programs",
-            Self::VitastorNone => "Vitastor \"none\"",
-            Self::VitastorAll => "Vitastor \"all\"",
+            Self::Vitastor => "Vitastor",
+            Self::VitastorTuned => "Vitastor, tuned",
+            Self::VitastorNoCache => "Vitastor, no cache",
         }
     }
 
@@ -72,15 +75,16 @@ impl System {
     }
 
     pub const fn is_vitastor(self) -> bool {
-        matches!(self, Self::VitastorNone | Self::VitastorAll)
+        matches!(self, Self::Vitastor | Self::VitastorTuned | Self::VitastorNoCache)
     }
 
     /// Measures cases that the system supports.
     pub fn run(self, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
         match self {
             Self::Raw | Self::RawFlushed | Self::QemuNbd => self.run_file(round, cases, results),
-            Self::VitastorNone => run_vitastor(Commit::None, round, cases, results),
-            Self::VitastorAll => run_vitastor(Commit::All, round, cases, results),
+            Self::Vitastor => run_vitastor(Settings::Defaults, round, cases, results),
+            Self::VitastorTuned => run_vitastor(Settings::Tuned, round, cases, results),
+            Self::VitastorNoCache => run_vitastor(Settings::NoCache, round, cases, results),
             Self::XsanUsual | Self::Xsan | Self::XsanHome | Self::XsanNoCache | Self::Other => {
                 let (five, three): (Vec<Case>, _) =
                     cases.iter().partition(|case| case.setup() == Setup::FiveNodes);
@@ -207,6 +211,7 @@ fn run_pool(cluster: &Cluster, cases: &[Case], round: &Round<'_>, results: &mut 
         take_snapshot: Some(&take_snapshot),
         targets: vec![Target::File(&path)],
         region_bytes,
+        vhost: Some(open_vhost_socket(cluster, nodes::POOL_FILE)?),
         processes: [cluster.processes()?, vec![pool.worker()?.pid]].concat(),
         data_processes: children(cluster, "xsan-data")?,
         rest_wait_min: REST_WAIT_MIN,
@@ -248,9 +253,9 @@ impl Group {
     }
 }
 
-fn run_vitastor(commit: Commit, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
+fn run_vitastor(settings: Settings, round: &Round<'_>, cases: &[Case], results: &mut Results) -> Result<()> {
     let programs = round.arguments.vitastor.as_ref().context("--vitastor is missing")?;
-    let vitastor = Vitastor::start(programs, commit, round.directory, round.arguments.device_bytes())?;
+    let vitastor = Vitastor::start(programs, settings, round.directory, round.arguments.device_bytes())?;
     for group in Group::all(cases, round.arguments.gib) {
         let engines =
             Vec::from_iter(group.regions().zip(0..).map(|(inode, host)| vitastor.fio_options(inode, host)));

@@ -3,7 +3,7 @@
 //! It has no monitor. This module writes the placement groups (PGs) to etcd instead, and they never change.
 //! Every process gets a configuration file of this cluster, so none reads that of the host.
 //!
-//! Source: Vitastor 3.0.8, `docs/config`, and the journal sizes that `vitastor-disk prepare` chooses for SSDs.
+//! Source: Vitastor 3.2.3, `docs/config`, and the journal sizes that `vitastor-disk prepare` chooses for SSDs.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -29,13 +29,15 @@ pub const PG_COUNT: usize = 48;
 const METADATA_BYTES: u64 = 64 << 20;
 const START_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Vitastor's setting `immediate_commit`.
+/// The settings of a cluster of Vitastor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Commit {
-    /// OSDs flush their disks, also for each flush of a client.
-    None,
-    /// Disks are declared to have no volatile cache. Clients answer a flush themselves.
-    All,
+pub enum Settings {
+    /// OSDs flush their disks, also for each flush of a client: `immediate_commit` is "none".
+    Defaults,
+    /// The same, with rarer automatic flushes, and without zero-copy sends.
+    Tuned,
+    /// Disks are declared to have no volatile cache: `immediate_commit` is "all". Clients answer a flush themselves.
+    NoCache,
 }
 
 /// Dropping it kills all its processes.
@@ -70,18 +72,18 @@ pub fn versions(programs: &Path) -> Result<[(&'static str, String); 2]> {
     Ok([("Vitastor", version(&osd)), ("etcd", version(&etcd))])
 }
 
-impl Commit {
-    const fn name(self) -> &'static str {
+impl Settings {
+    const fn immediate_commit(self) -> &'static str {
         match self {
-            Self::None => "none",
-            Self::All => "all",
+            Self::Defaults | Self::Tuned => "none",
+            Self::NoCache => "all",
         }
     }
 
     const fn journal_bytes(self) -> u64 {
         match self {
-            Self::None => 128 << 20,
-            Self::All => 32 << 20,
+            Self::Defaults | Self::Tuned => 128 << 20,
+            Self::NoCache => 32 << 20,
         }
     }
 
@@ -93,17 +95,18 @@ impl Commit {
             "--meta_format 3 --data_csum_type none --journal_offset 0 --meta_offset {metadata} --data_offset {data}"
         );
         let own = match self {
+            Self::Defaults => "",
             // By default an OSD flushes after 128 writes. XSAN has no such limit, and a flush stops the disk.
-            Self::None => "--autosync_writes 8192",
-            Self::All => "--disable_data_fsync 1",
+            Self::Tuned => "--autosync_writes 8192",
+            Self::NoCache => "--disable_data_fsync 1",
         };
-        common.split(' ').chain(own.split(' ')).map(str::to_owned).collect()
+        common.split(' ').chain(own.split_whitespace()).map(str::to_owned).collect()
     }
 }
 
 impl Vitastor {
     /// Starts a cluster in a new directory below `parent`. All PGs are active when this returns.
-    pub fn start(programs: &Path, commit: Commit, parent: &Path, file_bytes: u64) -> Result<Self> {
+    pub fn start(programs: &Path, settings: Settings, parent: &Path, file_bytes: u64) -> Result<Self> {
         let directory =
             std::path::absolute(tempfile::Builder::new().prefix("vitastor-").tempdir_in(parent)?.keep())?;
         let network = Network::take()?;
@@ -111,9 +114,9 @@ impl Vitastor {
         let mut cluster =
             Self { osds: Vec::new(), etcd, programs: programs.canonicalize()?, directory, network };
         cluster.wait("etcd to answer", |cluster| Ok(cluster.etcdctl(&["get", "/"]).is_ok()))?;
-        cluster.configure(commit)?;
+        cluster.configure(settings)?;
         for index in 0..OSD_COUNT {
-            let osd = cluster.start_osd(index, commit, file_bytes)?;
+            let osd = cluster.start_osd(index, settings, file_bytes)?;
             cluster.osds.push(osd);
         }
         cluster.wait("all PGs to be active", |cluster| {
@@ -164,35 +167,37 @@ impl Vitastor {
     }
 
     /// Writes the configuration file of each host, one pool with three replicas, and its PGs.
-    fn configure(&self, commit: Commit) -> Result<()> {
+    fn configure(&self, settings: Settings) -> Result<()> {
         let mut placement = Map::new();
         for index in 0..OSD_COUNT {
             let host = format!("host-{index}");
-            let config = json!({
+            let mut config = json!({
                 "etcd_address": self.network.control(0).to_string(),
                 "hostname": host,
-                "immediate_commit": commit.name(),
+                "immediate_commit": settings.immediate_commit(),
                 "use_rdma": false,
-                // On loopback the kernel copies the data anyway, so zero-copy sends only add costs.
-                "min_zerocopy_send_size": -1,
-                // In the mode "none" a client also flushes by itself, by default after 1,024 writes or 32 MiB.
-                "client_max_dirty_ops": 16_384,
-                "client_max_dirty_bytes": 256 << 20,
             });
+            if settings != Settings::Defaults {
+                // On loopback the kernel copies the data anyway, so zero-copy sends only add costs.
+                config["min_zerocopy_send_size"] = json!(-1);
+                // In the mode "none" a client also flushes by itself, by default after 1,024 writes or 32 MiB.
+                config["client_max_dirty_ops"] = json!(16_384);
+                config["client_max_dirty_bytes"] = json!(256 << 20);
+            }
             fs::write(self.config(index), config.to_string())?;
             placement.insert((index + 1).to_string(), json!({ "parent": host }));
             placement.insert(host, json!({ "level": "host" }));
         }
         let pool = json!({
             "name": "bench", "scheme": "replicated", "pg_size": OSD_COUNT, "pg_minsize": 2, "pg_count": PG_COUNT,
-            "failure_domain": "host", "immediate_commit": commit.name(), "local_reads": "nearest",
+            "failure_domain": "host", "immediate_commit": settings.immediate_commit(), "local_reads": "nearest",
         });
         let pg = |index: usize| {
             let osds = Vec::from_iter((0..OSD_COUNT).map(|replica| (index + replica) % OSD_COUNT + 1));
             ((index + 1).to_string(), json!({ "primary": osds[0], "osd_set": osds }))
         };
         for (key, value) in [
-            ("config/global", json!({ "immediate_commit": commit.name() })),
+            ("config/global", json!({ "immediate_commit": settings.immediate_commit() })),
             ("config/node_placement", placement.into()),
             ("config/pools", json!({ "1": pool })),
             ("pg/config", json!({ "items": { "1": Map::from_iter((0..PG_COUNT).map(pg)) } })),
@@ -202,17 +207,17 @@ impl Vitastor {
         Ok(())
     }
 
-    fn start_osd(&self, index: usize, commit: Commit, file_bytes: u64) -> Result<Running> {
+    fn start_osd(&self, index: usize, settings: Settings, file_bytes: u64) -> Result<Running> {
         let path = self.directory.join(format!("osd-{index}.img"));
         // As in XSAN's stores, the file is allocated and the journal is written once.
         let mut file = File::create(&path)?;
-        io::copy(&mut io::repeat(0).take(commit.journal_bytes()), &mut file)?;
+        io::copy(&mut io::repeat(0).take(settings.journal_bytes()), &mut file)?;
         tools::run("fallocate", ["--length".as_ref(), file_bytes.to_string().as_ref(), path.as_os_str()])?;
         file.sync_all()?;
         let address = self.network.data(index);
         let mut command = Command::new(self.programs.join(OSD));
         command.arg("--config_path").arg(self.config(index)).arg("--data_device").arg(&path);
-        command.args(["--osd_num", &(index + 1).to_string()]).args(commit.osd_options());
+        command.args(["--osd_num", &(index + 1).to_string()]).args(settings.osd_options());
         command.args([
             "--bind_address",
             &address.ip().to_string(),

@@ -27,7 +27,7 @@ fn until_refused(reason: &str, mut write: impl FnMut(u64) -> Result<()>) -> Resu
 pub fn run(cluster: &Cluster) -> Result<()> {
     let (endpoint, name) = (serve(cluster)?, format!("{BUCKET}-own"));
     cluster.create_volume(&name, "1TiB", 3)?;
-    cluster.run(&format!("fs create {name} --policy three"))?;
+    cluster.run(&format!("fs create {name} --policy three-fs"))?;
     cluster.run(&format!("quota set {BUCKET} --used {QUOTA_MIB}MiB"))?;
     let mount = Mount::start(cluster, 2, &name)?;
     let (mut volume, mut s3, mut file) =

@@ -81,22 +81,19 @@ fn a_report_of_some_cases_has_no_empty_tables() {
 
 #[test]
 fn the_summary_has_each_figure_once_and_no_goal() {
-    let mut measured = measured(&[
-        (Xsan, "read-1", 101.0),
-        (VitastorAll, "read-1", 102.0),
-        (Xsan, "vhost-read-1", 103.0),
-        (Xsan, "write-1m", 104.0),
+    let measured = measured(&[
+        (XsanUsual, "read-1", 101.0),
+        (Vitastor, "read-1", 202.0),
+        (Xsan, "read-1", 103.0),
+        (XsanUsual, "sustained", 104.0),
     ]);
-    measured.get_mut(&Xsan).unwrap().add("write-1m", Metric::Cpu, 105.0);
     let text = summary::write(&Arguments::of("--repeats 1"), &measured, None);
     let lines = [
-        "| work | XSAN | Vitastor \"all\" |",
-        "| 4 KiB random read, depth 1, p50 | 101 µs | 102 µs |",
-        "| 4 KiB random read, depth 1, vhost-user-blk, p50 | 103 µs |",
-        "| 1 MiB sequential write, depth 8 | 104 MB/s | – |",
-        "| CPU time, 1 MiB sequential write, depth 8 | 105 µs |",
+        "| 4 KiB random read, depth 1, p50 | 101 µs | – | 202 µs | 2.00 | – |",
+        "| 4 KiB random read, depth 1, p50 | 103 µs |",
+        "| 4 KiB random write, depth 32, sustained | 104/s |",
     ];
     assert_has_lines(&text, &lines);
     assert_eq!(text.matches("101").count(), 1, "{text}");
-    assert!(!text.contains("goal"), "{text}");
+    assert!(!text.contains('≥'), "{text}");
 }

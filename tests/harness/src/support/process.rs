@@ -140,6 +140,14 @@ pub fn usage(pid: u32) -> Result<Usage> {
     })
 }
 
+/// The CPU time of this process, and of its children that have ended.
+pub fn own_cpu() -> Result<Duration> {
+    let fields = stat_fields(std::process::id())?;
+    let times = fields.get(11..15).context("/proc/PID/stat is short")?;
+    let ticks = times.iter().map(|ticks| ticks.parse::<u64>()).sum::<Result<u64, _>>()?;
+    Ok(Duration::from_nanos(ticks * 1_000_000_000 / clock_ticks_per_second()))
+}
+
 /// Number of times that the present threads of a process have slept. A busy host does not raise it.
 pub fn wake_ups(pid: u32) -> Result<u64> {
     let mut sum = 0;
