@@ -37,7 +37,7 @@ declare -A SLICES=(
     [guest-server]=$(with_nodes guests::server::)
     [browser]=$(with_nodes page::{backups,daily_work,guests}::)
     [suites]=$(with_nodes files::public_suites s3::programs::)
-    [soaks]=$(with_nodes age::{soak,files}:: timed::mix:: sharing::random_calls mirrors::random_commands)
+    [soaks]=$(with_nodes age::{soak,files}:: timed::mix:: sharing::random_calls mirrors::random_commands growth::thirty)
     [large]=$(with_nodes {s3,snapshots}::large:: quick_start::the_playground)
 )
 SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]} - ${SLICES[guest-server]})"

@@ -72,6 +72,8 @@ mod first_process;
 mod gateways;
 #[path = "process/group_counts.rs"]
 mod group_counts;
+#[path = "process/growth.rs"]
+mod growth;
 #[path = "process/guards.rs"]
 mod guards;
 #[path = "process/guest_backups.rs"]
