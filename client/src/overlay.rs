@@ -172,19 +172,18 @@ pub async fn find_in_pools(above: &str, path: &str) -> Option<String> {
     tokio::time::timeout(PATH_WAIT, spawn_blocking(move || pool_file(&above, &path))).await.ok()?.ok()?
 }
 
-/// Like [`find_in_pools`], but it blocks.
+/// Like [`find_in_pools`], for a snapshot that is used later.
 ///
-/// A symbolic link may have led elsewhere when a snapshot was taken. So the path itself must name the file,
-/// and its pool unless that is the overlay's own.
-pub fn pool_file(above: &str, path: &str) -> Option<String> {
-    let (found, spelled) = (present_target(above, path)?, Path::new(above).with_file_name(path));
+/// A symbolic link may lead elsewhere by then. So the path itself must name the file, and its pool unless that is the overlay's own.
+pub async fn find_by_lasting_name(above: &str, path: &str) -> Option<String> {
+    let (found, spelled) = (find_in_pools(above, path).await?, Path::new(above).with_file_name(path));
     let (pool, file) = found.split_once('/')?;
     let is_pool_of = |path: &Path| path.parent().is_some_and(|directory| directory.ends_with(pool));
     (spelled.ends_with(file) && (is_pool_of(&spelled) || is_pool_of(above.as_ref()))).then_some(found)
 }
 
 /// The file of a pool that a path in the header of `above` leads to now, through any links and mounts. It blocks.
-pub fn present_target(above: &str, path: &str) -> Option<String> {
+pub fn pool_file(above: &str, path: &str) -> Option<String> {
     let whole = Path::new(above).parent()?.join(path);
     match whole.is_absolute().then(|| whole.canonicalize()) {
         Some(Ok(real)) => last_two_names(&path_in_fuse(&real)?),
@@ -222,8 +221,8 @@ pub fn last_two_names(path: &Path) -> Option<String> {
 
 /// The path of a file from the root of its FUSE file system, of which a bind mount shows only a part.
 fn path_in_fuse(real: &Path) -> Option<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mounts.lines().filter(|line| line.contains(" - fuse")).rev().find_map(|line| {
+    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    String::from_utf8_lossy(&mounts).lines().filter(|line| line.contains(" - fuse")).rev().find_map(|line| {
         let mut paths = line.split(' ').skip(3).map(|field| PathBuf::from(field.replace("\\040", " ")));
         let (root, point) = (paths.next()?, paths.next()?);
         Some(root.join(real.strip_prefix(point).ok()?))

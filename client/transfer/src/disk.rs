@@ -8,7 +8,9 @@
 //! - A clone has its name only once its header names its own backing file.
 //! - A guest can write any header to a raw disk. So only a known overlay leads into another pool.
 
-use xsan_client::overlay::{HEAD_BYTES, Need, NoRoom, find_in_pools, may_be_image, need_of, rebased};
+use xsan_client::overlay::{
+    HEAD_BYTES, Need, NoRoom, find_by_lasting_name, find_in_pools, may_be_image, need_of, rebased,
+};
 use xsan_client::{ChangedExtents, ControlClient, OpenVolume, once_closed};
 use xsan_protocol::error::Code;
 use xsan_protocol::grpc::Boxed;
@@ -84,7 +86,7 @@ async fn base_of(client: &ControlClient, snapshot: &str) -> Result<Option<String
         || disks().any(|disk| disk.volume == file || disk.backing.iter().any(|one| one == file));
     if let Need::Backing(path) = &need
         && let Some(base) =
-            find_in_pools(file, path).await.filter(|base| is_known || pool_of(base) == pool_of(file))
+            find_by_lasting_name(file, path).await.filter(|base| is_known || pool_of(base) == pool_of(file))
     {
         // The scheduled snapshots of a deleted file count too.
         match snapshots_of(client, &base).await {

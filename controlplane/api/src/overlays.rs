@@ -7,7 +7,7 @@
 mod headers;
 mod templates;
 
-use xsan_client::overlay::{Need, find_in_pools, may_be_image, need_of};
+use xsan_client::overlay::{Need, find_by_lasting_name, may_be_image, need_of};
 use xsan_client::{ChangedExtents, Disk, DiskError, Extent, Readable, VolumeError};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::error::Refusal;
@@ -118,7 +118,8 @@ pub async fn check_snapshot(context: &Context, name: &str) -> Result<(), ApiErro
 
 /// Refuses the snapshots of a guest's images if a header names a further file of a pool, which libvirt does not list.
 pub(crate) fn check_guest_images(state: &ClusterState, images: &[&Volume]) -> Result<(), ApiError> {
-    for image in images.iter().filter(|image| !headers::is_raw(state, image.id)) {
+    let has_record = |id| state.properties().unread_since(id) == 0 && !headers::is_raw(state, id);
+    for image in images.iter().filter(|image| has_record(image.id)) {
         let needed = state.properties().needed_files(image.id).iter();
         let mut files = needed.filter_map(|name| state.map().volume_named(name));
         if let Some(file) = files.find(|file| images.iter().all(|one| one.id != file.id)) {
@@ -155,7 +156,8 @@ async fn check_backing_files(
     let mut chain = vec![top];
     while let Some(need) = need(context, &chain[chain.len() - 1].name).await? {
         let above = &chain[chain.len() - 1].name;
-        let file = if let Need::Backing(path) = &need { find_in_pools(above, path).await } else { None };
+        let file =
+            if let Need::Backing(path) = &need { find_by_lasting_name(above, path).await } else { None };
         let Some(base) = file.and_then(|file| state.map().volume_named(&file)) else {
             return refuse(need.why_not_followed(), ALONE);
         };

@@ -402,14 +402,17 @@ impl DiskRing {
     }
 
     fn next_result(&mut self) -> Option<(u32, i32)> {
-        let result = match &mut self.queue {
+        // Discards come first, because a caller may stop before the queue is empty.
+        if self.discards_in_flight > 0
+            && let Some(result) = self.discards.next_result()
+        {
+            self.discards_in_flight -= 1;
+            return Some(result);
+        }
+        match &mut self.queue {
             Queue::Uring(uring) => uring.reactor.next_transfer_result(),
             Queue::Threads(threads) => threads.next_result(),
-        };
-        if result.is_some() || self.discards_in_flight == 0 {
-            return result;
         }
-        self.discards.next_result().inspect(|_| self.discards_in_flight -= 1)
     }
 
     /// Waits until everything submitted has completed.

@@ -27,6 +27,9 @@ const SHORT_MIN: u64 = 16;
 const SHORT_FACTOR: u64 = 2;
 /// The pause before it is this many times the fixed time, and at least `GOAL_NS`.
 const PAUSE_FACTOR: u64 = 10;
+/// Some devices flush an empty cache at once, and take long for any work. So the pause is also this many times the
+/// shortest flush with work.
+const BUSY_PAUSE_FACTOR: u64 = 4;
 
 /// The state of one device.
 #[derive(Debug)]
@@ -45,6 +48,13 @@ pub(super) struct Unflushed {
     began_ns: Option<u64>,
     /// The time that every flush takes.
     least_ns: Option<u64>,
+    /// The shortest recent flush with the work of a short one, or more.
+    least_busy_ns: Option<u64>,
+}
+
+/// A minimum that rises slowly, because a flush may wait for the work of others on the same disk.
+fn recent_minimum(known_ns: Option<u64>, took_ns: u64) -> u64 {
+    known_ns.map_or(took_ns, |least| took_ns.min(least + least / 16 + 1))
 }
 
 impl Default for Unflushed {
@@ -59,6 +69,7 @@ impl Default for Unflushed {
             covered: 0,
             began_ns: None,
             least_ns: None,
+            least_busy_ns: None,
         }
     }
 }
@@ -84,15 +95,16 @@ impl Unflushed {
             let pages = std::mem::take(&mut self.covered);
             self.learn(pages, (now_ns - began_ns).max(1));
         }
-        let pause_end_ns = |least| self.ended_ns + GOAL_NS.max(PAUSE_FACTOR * least);
+        let pause_min_ns = GOAL_NS.max(BUSY_PAUSE_FACTOR * self.least_busy_ns.unwrap_or(0));
+        let pause_end_ns = |least| self.ended_ns + pause_min_ns.max(PAUSE_FACTOR * least);
         self.has_paused = self.least_ns.is_some_and(|least| now_ns >= pause_end_ns(least));
     }
 
     fn learn(&mut self, pages: u64, took_ns: u64) {
         if pages < LIGHT_PAGES.min(self.short_limit) {
-            // It rises slowly, because a light flush may wait for the work of others on the same disk.
-            self.least_ns = Some(self.least_ns.map_or(took_ns, |least| took_ns.min(least + least / 16 + 1)));
+            self.least_ns = Some(recent_minimum(self.least_ns, took_ns));
         } else if let Some(least_ns) = self.least_ns.filter(|_| pages >= self.short_limit) {
+            self.least_busy_ns = Some(recent_minimum(self.least_busy_ns, took_ns));
             let fitting = pages.saturating_mul(SHORT_FACTOR * least_ns) / took_ns;
             self.short_limit =
                 fitting.clamp(self.short_limit / 2, 2 * self.short_limit).clamp(SHORT_MIN, self.limit);
@@ -168,6 +180,19 @@ mod tests {
             is_near(settled_at_pace(5_000_000, 3_000, 200_000), SHORT_FACTOR * 5_000_000),
             "each flush is slow"
         );
-        assert!(is_near(settled_at_pace(100_000, 3_000, 10_000), 700_000), "a pause brings 200 pages");
+        assert!(is_near(settled_at_pace(100_000, 3_000, 20_000), 400_000), "a pause brings 100 pages");
+    }
+
+    #[test]
+    fn a_slow_flush_of_little_work_lengthens_the_pause() {
+        let mut device = Unflushed::default();
+        device.learn(0, 30_000);
+        device.learn(LIGHT_PAGES, 4_000_000);
+        device.on_write(LIGHT_PAGES as usize * PAGE_SIZE, true);
+        let is_due_at = [15_000_000, 16_000_000].map(|now_ns| {
+            device.note_ends(now_ns);
+            device.is_flush_due()
+        });
+        assert_eq!(is_due_at, [false, true]);
     }
 }

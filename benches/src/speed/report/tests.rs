@@ -89,7 +89,7 @@ fn the_summary_has_each_figure_once_and_no_goal() {
     ]);
     let text = summary::write(&Arguments::of("--repeats 1"), &measured, None);
     let lines = [
-        "| 4 KiB random read, depth 1, p50 | 101 µs | – | 202 µs | 2.00 | – |",
+        "| 4 KiB random read, depth 1, p50 | 101 µs | 202 µs | 2.00 |",
         "| 4 KiB random read, depth 1, p50 | 103 µs |",
         "| 4 KiB random write, depth 32, sustained | 104/s |",
     ];

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use xsan_client::overlay::{head_of, last_two_names, paths_in_header, present_target};
+use xsan_client::overlay::{head_of, last_two_names, paths_in_header, pool_file};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, SetNeededFiles};
 use xsan_protocol::error::Code;
@@ -52,7 +52,7 @@ async fn needed_files(name: &str, paths: BTreeSet<String>) -> Vec<String> {
 
 /// The file of a pool that `path` means now, and the path itself unless it leads there directly. It blocks.
 fn meanings(name: &str, path: String) -> impl Iterator<Item = String> + use<> {
-    let (file, spelled) = (present_target(name, &path), Path::new(&path));
+    let (file, spelled) = (pool_file(name, &path), Path::new(&path));
     let is_direct = spelled.is_relative()
         || file == last_two_names(spelled) && spelled.canonicalize().is_ok_and(|real| real == spelled);
     file.into_iter().chain((!is_direct).then_some(path))
