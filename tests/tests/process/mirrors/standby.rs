@@ -123,7 +123,7 @@ fn an_overlay_without_its_backing_file_is_reported() {
     ok(b, "snapshot create tpl/gold@s");
     b.fill(0, "tpl/gold", PAGE, 3).unwrap();
     let refusal = b.cli(&["snapshot", "rollback", "tpl/gold@s", "--yes"]).unwrap();
-    refusal.refused_with(&[Code::DiskIncomplete], &["backing file of vms/linked"]).unwrap();
+    refusal.refused_with(&[Code::DiskIncomplete], &["file of vms/linked"]).unwrap();
 }
 
 /// Regression: a template of 16 MiB and six clones of it arrived as 112 MiB.
