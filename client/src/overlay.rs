@@ -9,11 +9,9 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 pub use xsan_protocol::guests::may_be_image;
-use xsan_protocol::units::SECTOR_SIZE;
 
 use crate::volume::{Readable, VolumeError};
 
-const SECTOR: u64 = SECTOR_SIZE as u64;
 /// The limit of QEMU.
 const NAME_BYTES_MAX: u64 = 1023;
 /// A VMDK that begins with this text has all data in other files.
@@ -25,6 +23,10 @@ const PATH_WAIT: Duration = Duration::from_secs(20);
 pub const DATA_FILE: &str = "its data file";
 /// QEMU puts the name of a backing file within this many bytes.
 pub const HEAD_BYTES: u64 = 4096;
+/// QEMU reads no header beyond this: the first cluster of qcow2, or the text of a VMDK.
+const LONG_HEAD_BYTES: u64 = 2 << 20;
+/// Stands among the paths of a header that may go on behind [`HEAD_BYTES`]: that header may name any file.
+pub const MORE_PATHS: &str = "/";
 
 /// The other file that an image needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,10 +121,20 @@ fn other_backing_of(head: &[u8]) -> Option<String> {
 
 /// The bytes of an open volume that may be the header of an image.
 pub async fn head_of(disk: &impl Readable) -> Result<Vec<u8>, VolumeError> {
-    match disk.size_bytes().min(HEAD_BYTES) {
+    let start = start_of(disk, HEAD_BYTES).await?;
+    if may_go_on(&start) { start_of(disk, LONG_HEAD_BYTES).await } else { Ok(start) }
+}
+
+async fn start_of(disk: &impl Readable, bytes_max: u64) -> Result<Vec<u8>, VolumeError> {
+    match disk.size_bytes().min(bytes_max) {
         0 => Ok(Vec::new()),
         bytes => disk.read(0, bytes as usize).await,
     }
+}
+
+/// Whether a header may name files behind its first [`HEAD_BYTES`]. A text can grow without a change of those.
+fn may_go_on(head: &[u8]) -> bool {
+    head.starts_with(VMDK_TEXT) || name_in(head).is_some_and(|(offset, length)| offset > HEAD_BYTES - length)
 }
 
 /// The data file of a qcow2 image.
@@ -143,11 +155,18 @@ fn extents_of(head: &[u8]) -> Vec<String> {
 }
 
 /// The paths of all files that the header of a qcow2, QED or VMDK image names: its backing file and its data files.
-pub fn paths_in_header(start: &[u8]) -> BTreeSet<String> {
-    let head = &start[..start.len().min(HEAD_BYTES as usize)];
+pub fn paths_in_header(head: &[u8]) -> BTreeSet<String> {
     let single = [backing_of(head), other_backing_of(head), data_file_of(head)];
     let names = single.into_iter().flatten().chain(extents_of(head));
     names.map(|name| path_in(&name)).filter(|path| !path.is_empty()).collect()
+}
+
+/// The paths in the first [`HEAD_BYTES`] of an image, with [`MORE_PATHS`] if these may not be all.
+pub fn paths_to_record(start: &[u8]) -> BTreeSet<String> {
+    let head = &start[..start.len().min(HEAD_BYTES as usize)];
+    let mut paths = paths_in_header(head);
+    paths.extend(may_go_on(head).then(|| MORE_PATHS.to_owned()));
+    paths
 }
 
 /// Reads the header of a volume.
@@ -158,12 +177,7 @@ pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> 
     } else if other_backing_of(&head).is_some() {
         return Ok(Some(Need::Unfollowed));
     }
-    let is_inside = |(offset, length): &(u64, u64)| offset.saturating_add(*length) <= disk.size_bytes();
-    let Some((offset, length)) = name_in(&head).filter(is_inside) else { return Ok(None) };
-    let (start, end) = (offset - offset % SECTOR, (offset + length).next_multiple_of(SECTOR));
-    let sectors = disk.read(start, (end - start) as usize).await?;
-    let name = &sectors[(offset - start) as usize..][..length as usize];
-    Ok(Some(Need::Backing(String::from_utf8_lossy(name).into_owned())))
+    Ok(backing_of(&head).map(Need::Backing))
 }
 
 /// The name that the backing file of the volume `above` has, if it is in a pool.
@@ -254,7 +268,8 @@ mod tests {
         let text =
             "# Disk DescriptorFile\nparentFileNameHint=\"base\"\nRW 8 SPARSE \"one\"\nRW 8 SPARSE \"two\"\n";
         assert_eq!(paths_in_header(text.as_bytes()), ["base", "one", "two"].map(str::to_owned).into());
-        assert!(paths_in_header(&text.as_bytes()[1..]).is_empty());
+        assert!(paths_to_record(text.as_bytes()).contains(MORE_PATHS));
+        assert!(paths_to_record(&text.as_bytes()[1..]).is_empty());
     }
 
     #[test]

@@ -12,6 +12,8 @@ use xsan_tests::support::random::Random;
 use xsan_tests::support::tools::run as run_tool;
 use xsan_tests::support::wait::{Look, until};
 
+#[path = "images/other_files.rs"]
+mod other_files;
 #[path = "images/shipped.rs"]
 mod shipped;
 

@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use xsan_client::overlay::{head_of, last_two_names, paths_in_header, pool_file};
+use xsan_client::overlay::{
+    MORE_PATHS, head_of, last_two_names, paths_in_header, paths_to_record, pool_file,
+};
 use xsan_control_core::state::ClusterState;
 use xsan_control_core::state::command::{Command, SetNeededFiles};
 use xsan_protocol::error::Code;
@@ -36,7 +38,8 @@ pub(super) fn is_raw(state: &ClusterState, file: VolumeId) -> bool {
 /// The record of the file `name`, whose header has these paths.
 ///
 /// A path outside the pools stays in the record, because a symbolic link may lead from there to another file later.
-async fn needed_files(name: &str, paths: BTreeSet<String>) -> Vec<String> {
+async fn needed_files(name: &str, mut paths: BTreeSet<String>) -> Vec<String> {
+    let more = paths.take(MORE_PATHS);
     let resolve = {
         let (name, paths) = (name.to_owned(), paths.clone());
         move || BTreeSet::from_iter(paths.into_iter().flat_map(|path| meanings(&name, path)))
@@ -47,7 +50,7 @@ async fn needed_files(name: &str, paths: BTreeSet<String>) -> Vec<String> {
         names.chain(paths.iter().filter(|path| path.starts_with('/')).cloned()).collect()
     };
     let resolved = timeout(PATH_WAIT, spawn_blocking(resolve)).await.ok().and_then(Result::ok);
-    Vec::from_iter(resolved.unwrap_or_else(unresolved))
+    more.into_iter().chain(resolved.unwrap_or_else(unresolved)).collect()
 }
 
 /// The file of a pool that `path` means now, and the path itself unless it leads there directly. It blocks.
@@ -65,7 +68,7 @@ pub(crate) async fn note_header(
 ) -> Result<proto::NoteHeaderReply, ApiError> {
     let volume = context.known_volume(&name).await?;
     let is_raw = is_raw(&context.handle.state(), volume);
-    let files = if is_raw { Vec::new() } else { needed_files(&name, paths_in_header(&header)).await };
+    let files = if is_raw { Vec::new() } else { needed_files(&name, paths_to_record(&header)).await };
     let state = context.handle.state();
     if state.properties().needed_files(volume) != files || state.properties().unread_since(volume) != 0 {
         let set = SetNeededFiles { volume: volume.0, files, unread_since: 0 };
@@ -80,7 +83,7 @@ pub(super) struct Unreadable {
     pub code: Code,
 }
 
-/// The present headers of the files that were marked as unread, and the present meanings of the recorded paths.
+/// The present headers of the files whose records are incomplete or marked as unread, and the present meanings of the recorded paths.
 #[derive(Default)]
 pub(super) struct Headers {
     needed_files: BTreeMap<VolumeId, Vec<String>>,
@@ -90,7 +93,7 @@ pub(super) struct Headers {
 }
 
 impl Headers {
-    /// Reads the marked headers, except those of `skipped`. The next check need not read a closed file again.
+    /// Reads those headers, except the ones of `skipped`. The next check need not read a short header of a closed file again.
     pub async fn read(context: &Context, state: &ClusterState, skipped: &[&Volume]) -> Self {
         let is_wanted = |file: &&Volume| {
             // The record of a running guest names its files. A task or a mirror has not completed its file yet.
@@ -100,7 +103,8 @@ impl Headers {
                 && !is_raw(state, file.id)
                 && state.check_may_open(file, &file.owner).is_ok()
         };
-        let ids = Vec::from_iter(state.unread_files().filter(is_wanted).map(|file| file.id));
+        let files = state.unread_files().chain(state.overlays_on(MORE_PATHS));
+        let ids = BTreeSet::from_iter(files.filter(is_wanted).map(|file| file.id));
         let read = |id| async move { (id, read_header(context, state, &state.map().volumes[&id]).await) };
         let mut reads = stream::iter(ids).map(read).buffer_unordered(HEADERS_AT_ONCE);
         let mut headers = Self::default();
@@ -130,7 +134,7 @@ impl Headers {
     }
 }
 
-/// Returns the needed files of a marked file, and records them if no client had the file open in `state`.
+/// Returns the needed files of a file. Ends its mark if no client had the file open in `state`.
 async fn read_header(context: &Context, state: &ClusterState, file: &Volume) -> Result<Vec<String>, Code> {
     // An open would end the reservation of a takeover.
     if state.properties().is_reserved(file.id) {
@@ -146,13 +150,14 @@ async fn read_header(context: &Context, state: &ClusterState, file: &Volume) -> 
     };
     let header =
         timeout(HEADER_WAIT, read).await.map_err(|_| Code::Timeout)?.map_err(|error| error.code())?;
-    let found = needed_files(&file.name, paths_in_header(&header)).await;
-    if file.attached_nodes.is_empty() && file.exports().is_empty() && !context.handle.is_trial() {
-        let unread_since = state.properties().unread_since(file.id);
-        let set = SetNeededFiles { volume: file.id.0, files: found.clone(), unread_since };
+    let unread_since = state.properties().unread_since(file.id);
+    let is_closed = file.attached_nodes.is_empty() && file.exports().is_empty();
+    if unread_since != 0 && is_closed && !context.handle.is_trial() {
+        let files = needed_files(&file.name, paths_to_record(&header)).await;
+        let set = SetNeededFiles { volume: file.id.0, files, unread_since };
         if let Err(error) = context.handle.propose_and_apply(Command::SetNeededFiles(set)).await {
             tracing::debug!("the header of {} stays marked as unread: {error}", file.name);
         }
     }
-    Ok(found)
+    Ok(needed_files(&file.name, paths_in_header(&header)).await)
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a change of the header is answered only after its report. A repeated request reports it again.
 
-use xsan_client::overlay::{HEAD_BYTES, may_be_image, paths_in_header};
+use xsan_client::overlay::{HEAD_BYTES, may_be_image, paths_to_record};
 
 use super::{Errno, File};
 
@@ -19,7 +19,7 @@ impl File {
         let mut reported = self.volume.reported_paths.lock().await;
         let bytes = self.known_size().min(HEAD_BYTES) as u32;
         let head = self.repeat(|disk| async move { disk.read(0, bytes).await }).await?;
-        let paths = paths_in_header(&head);
+        let paths = paths_to_record(&head);
         if reported.as_ref() != Some(&paths) {
             *reported = self.volume.names.note_header(self.volume.ino, head).await?.then_some(paths);
         }
