@@ -12,6 +12,7 @@ mod window;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,7 +30,6 @@ use xsan_rpc::Dialer;
 
 pub use connect::relay;
 use handshake::{Contexts, Opened, greet, negotiate};
-pub use window::Payload;
 use window::{Place, Window};
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -48,8 +48,12 @@ const BLOCK_STATUS: u16 = 7;
 /// A command of XSAN: block status for whole blocks, up to the end of the volume.
 const LIST_BLOCKS: u16 = 0x5801;
 const FLAG_FUA: u16 = 1;
-/// A flag of XSAN: the data is in the window, at the place in the lower half of the cookie.
+/// A flag of XSAN: the data of a read goes to the kernel, whose number of the request is the cookie.
+const FLAG_FOR_KERNEL: u16 = 1 << 14;
+/// A flag of XSAN: the data of a write is in the window, at the place in the lower half of the cookie.
 const FLAG_IN_WINDOW: u16 = 1 << 15;
+/// Set in all other cookies. The kernel's numbers count up from 0, and never reach this bit.
+const OWN_COOKIE: u64 = 1 << 62;
 const EINVAL: u32 = 22;
 
 const CHUNK_DONE: u16 = 1;
@@ -213,7 +217,7 @@ struct Request {
 #[derive(Debug, Default)]
 struct Answer {
     data: Vec<u8>,
-    /// Has the payload of the request or of its reply, in place of the socket.
+    /// Has the payload of the request, in place of the socket.
     place: Option<Place>,
     /// For each context, the length and the state of its extents.
     extents: HashMap<u32, Vec<(u32, u32)>>,
@@ -300,19 +304,25 @@ impl Disk {
         name: &'a str,
         since: Option<&'a str>,
     ) -> Boxed<'a, Result<Self, DiskError>> {
-        Self::open_at_socket(socket, name, since, false)
+        Self::open_at_socket(socket, name, since, None)
     }
 
-    /// Like [`Disk::open_here`]. Writes and [`Disk::read_payload`] then use up to 8 MiB of memory that the node shares.
-    pub async fn open_here_shared(socket: &Path, name: &str) -> Result<Self, DiskError> {
-        Self::open_at_socket(socket, name, None, true).await
+    /// Like [`Disk::open_here`], for a server of FUSE with this `channel` to the kernel: see [`Disk::read_for_kernel`].
+    ///
+    /// Writes then use up to 8 MiB of memory that the node shares.
+    pub async fn open_for_kernel(
+        socket: &Path,
+        name: &str,
+        channel: BorrowedFd<'_>,
+    ) -> Result<Self, DiskError> {
+        Self::open_at_socket(socket, name, None, Some(channel)).await
     }
 
     fn open_at_socket<'a>(
         socket: &'a Path,
         name: &'a str,
         since: Option<&'a str>,
-        shares_memory: bool,
+        channel: Option<BorrowedFd<'a>>,
     ) -> Boxed<'a, Result<Self, DiskError>> {
         Box::pin(async move {
             let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
@@ -320,9 +330,11 @@ impl Disk {
                 timeout(CONNECT_WAIT, UnixStream::connect(socket)).await.map_err(timed_out)??;
             let (mut reader, mut writer) = stream.split();
             greet(&mut reader, &mut writer).await?;
-            let window = match shares_memory {
-                true => timeout(CONNECT_WAIT, Window::ask(&mut stream)).await.map_err(timed_out)??,
-                false => None,
+            let window = match channel {
+                Some(channel) => {
+                    timeout(CONNECT_WAIT, Window::ask(&mut stream, channel)).await.map_err(timed_out)??
+                }
+                None => None,
             };
             let (reader, writer) = stream.into_split();
             Self::start((Box::new(reader), Box::new(writer), window), name, since).await
@@ -353,14 +365,20 @@ impl Disk {
         Ok(self.request(header(READ, offset, length), &[], Answer { data, ..Answer::default() }).await?.data)
     }
 
-    /// Like [`Disk::read`], without a copy if the disk shares memory with its node.
-    pub async fn read_payload(&self, offset: u64, length: u32) -> Result<Payload, DiskError> {
-        let Some(place) = self.place(length as usize) else {
-            return Ok(self.read(offset, length).await?.into());
-        };
-        let answer = Answer { place: Some(place), ..Answer::default() };
-        let answer = self.request(header(READ, offset, length), &[], answer).await?;
-        Ok(Payload(answer.place.ok_or(answer.data)))
+    /// Like [`Disk::read`], for the kernel's request `unique` of at most 1 MiB.
+    ///
+    /// `None`: the node has answered that request with the data, up to 2 ms earlier. That needs [`Disk::open_for_kernel`].
+    pub async fn read_for_kernel(
+        &self,
+        unique: u64,
+        offset: u64,
+        length: u32,
+    ) -> Result<Option<Vec<u8>>, DiskError> {
+        if self.connection.window.is_none() {
+            return Box::pin(self.read(offset, length)).await.map(Some);
+        }
+        let header = Header { flags: FLAG_FOR_KERNEL, cookie: Some(unique), ..header(READ, offset, length) };
+        self.request(header, &[], Answer::default()).await.map(|_| None)
     }
 
     fn place(&self, length: usize) -> Option<Place> {
@@ -475,7 +493,8 @@ impl Disk {
                 let mut pending = lock(&self.connection.pending);
                 // A request ends within `REQUEST_WAIT`, long before its number returns.
                 pending.last_number = pending.last_number.wrapping_add(1);
-                let cookie = u64::from(pending.last_number) << 32 | place.unwrap_or(0) as u64;
+                let own = OWN_COOKIE | u64::from(pending.last_number) << 32 | place.unwrap_or(0) as u64;
+                let cookie = header.cookie.unwrap_or(own);
                 let requests = pending.requests.as_mut().ok_or_else(broken)?;
                 room.place.iter_mut().for_each(|place| place.is_lent = true);
                 requests.insert(cookie, Request { cookie, offset: header.offset, answer: room, done });
@@ -514,12 +533,14 @@ impl Disk {
 struct Header {
     command: u16,
     flags: u16,
+    /// `None`: the connection chooses one.
+    cookie: Option<u64>,
     offset: u64,
     length: u32,
 }
 
 const fn header(command: u16, offset: u64, length: u32) -> Header {
-    Header { command, flags: 0, offset, length }
+    Header { command, flags: 0, cookie: None, offset, length }
 }
 
 impl Header {

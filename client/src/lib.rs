@@ -21,7 +21,7 @@ pub use address::{Address, AddressError};
 pub use changes::{Change, ChangesError, ChangesHead, ChangesReader, ChangesWriter};
 pub use closing::{CLOSE_WAIT, once_closed};
 pub use control::{ControlClient, Options};
-pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent, Payload, relay};
+pub use disk::{DISK_REQUEST_MAX, Disk, DiskError, Extent, relay};
 pub use error::{ClientError, Refusal};
 pub use files::{Exact, FileChange, FileDownload, Listing, Piece, Pieces, PutFileOptions};
 pub use objects::{

@@ -1,22 +1,24 @@
-//! Memory that a connection on the Unix socket shares with the node. Payloads there need not pass the socket.
+//! Memory that a connection on the Unix socket shares with the node. The data of a write need not pass the socket then.
 //!
 //! Invariant: a place is used by one request, and is free again only after its answer. Without one, the node may still use it.
 
-use std::io::{self, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::ops::Deref;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, recvmsg, sendmsg,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 use xsan_protocol::limits::WINDOW_BYTES;
 
 use super::DiskError;
-use super::handshake::{OPTION_WINDOW, option_request};
+use super::handshake::{OPTION_POOL, REPLY_ACK, option_request};
 
 const PLACE_BYTES: usize = WINDOW_BYTES / u128::BITS as usize;
 
@@ -42,14 +44,13 @@ pub(super) struct Place {
     pub is_lent: bool,
 }
 
-/// The bytes of a read.
-#[derive(Debug)]
-pub struct Payload(pub(super) Result<Place, Vec<u8>>);
-
 impl Window {
-    /// Asks for a window, directly after the greeting. `None`: the node has none, because its release is older.
-    pub async fn ask(stream: &mut UnixStream) -> Result<Option<Arc<Self>>, DiskError> {
-        stream.write_all(&option_request(OPTION_WINDOW, &[])).await?;
+    /// Gets a window directly after the greeting, and gives the node a mount's `channel` to the kernel. `None`: the node refuses both.
+    pub async fn ask(
+        stream: &mut UnixStream,
+        channel: BorrowedFd<'_>,
+    ) -> Result<Option<Arc<Self>>, DiskError> {
+        stream.write_all(&option_request(OPTION_POOL, &[])).await?;
         let mut reply = [0; 20];
         let receive = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -66,7 +67,19 @@ impl Window {
         stream.read_exact(&mut reply[count..]).await?;
         let length = u32::from_be_bytes(*reply.last_chunk().expect("the reply ends with its length"));
         tokio::io::copy(&mut (&mut *stream).take(length.into()), &mut tokio::io::sink()).await?;
-        Ok(file.map(Self::map).transpose()?.map(Arc::new))
+        if reply[12..16] != REPLY_ACK.to_be_bytes() {
+            return Ok(None);
+        }
+        // The kernel drops a descriptor for which this process has no room.
+        let window = Self::map(file.ok_or_else(|| io::Error::from(rustix::io::Errno::MFILE))?)?;
+        let send = || {
+            let (files, mut space) = ([channel], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+            let mut ancillary = SendAncillaryBuffer::new(&mut space);
+            ancillary.push(SendAncillaryMessage::ScmRights(&files));
+            Ok(sendmsg(&*stream, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::NOSIGNAL)?)
+        };
+        stream.async_io(Interest::WRITABLE, send).await?;
+        Ok(Some(Arc::new(window)))
     }
 
     fn map(file: OwnedFd) -> io::Result<Self> {
@@ -124,24 +137,6 @@ impl Drop for Place {
         if !self.is_lent {
             *self.window.used.lock().unwrap_or_else(PoisonError::into_inner) &= !self.bits;
         }
-    }
-}
-
-impl Deref for Payload {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match &self.0 {
-            // SAFETY: the range is within the window. The node has answered, and so no longer changes it.
-            Ok(place) => unsafe { std::slice::from_raw_parts(place.start(), place.length) },
-            Err(bytes) => bytes,
-        }
-    }
-}
-
-impl From<Vec<u8>> for Payload {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(Err(bytes))
     }
 }
 

@@ -11,16 +11,21 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
+use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use monoio::io::AsyncWriteRent;
 
 use crate::disk::monoio_buffers::Gather;
+use crate::disk::runtime::spawn;
 use crate::gateway::budget::Permit;
 use crate::volume::request::{Segment, Segments};
 
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
+/// A late reply waits at most this long, and for at most so many others.
+const LATE_WAIT: Duration = Duration::from_millis(2);
+const LATE_REPLIES_MAX: usize = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -42,6 +47,8 @@ pub(super) struct Outbox {
     batch: RefCell<Batch>,
     sent_bytes: Cell<u64>,
     sent_batches: Cell<u64>,
+    /// A timer will wake the writer for late replies.
+    has_timer: Cell<bool>,
     /// Wakes the writer while it waits for replies.
     idle_writer: RefCell<Option<Waker>>,
     /// Wakes the writer while it waits for the socket.
@@ -57,6 +64,7 @@ impl Outbox {
             batch: RefCell::default(),
             sent_bytes: Cell::new(0),
             sent_batches: Cell::new(0),
+            has_timer: Cell::new(false),
             idle_writer: RefCell::default(),
             busy_writer: RefCell::default(),
             reader: RefCell::default(),
@@ -65,15 +73,32 @@ impl Outbox {
 
     /// Adds one reply, or one chunk of it; `add` pushes its bytes.
     pub fn push(&self, permits: impl IntoIterator<Item = Permit>, add: impl FnOnce(&mut Gather)) {
-        assert!(self.state.get() != State::Closing, "the session closes the outbox after its last reply");
-        if self.is_aborted() {
-            return;
-        }
-        let mut batch = self.batch.borrow_mut();
-        add(&mut batch.gather);
-        batch.permits.extend(permits);
-        drop(batch);
+        self.add(permits, add);
         wake(&self.idle_writer);
+    }
+
+    /// Adds a reply for which no program waits. It leaves with later ones, so that its client wakes less often.
+    pub fn push_late(self: &Rc<Self>, permit: Permit, reply: &[u8]) {
+        self.add([permit], |out| out.push_head(reply));
+        if self.batch.borrow().permits.len() >= LATE_REPLIES_MAX {
+            wake(&self.idle_writer);
+        } else if !self.has_timer.replace(true) {
+            let outbox = Rc::clone(self);
+            spawn(async move {
+                monoio::time::sleep(LATE_WAIT).await;
+                outbox.has_timer.set(false);
+                wake(&outbox.idle_writer);
+            });
+        }
+    }
+
+    fn add(&self, permits: impl IntoIterator<Item = Permit>, add: impl FnOnce(&mut Gather)) {
+        assert!(self.state.get() != State::Closing, "the session closes the outbox after its last reply");
+        if !self.is_aborted() {
+            let mut batch = self.batch.borrow_mut();
+            add(&mut batch.gather);
+            batch.permits.extend(permits);
+        }
     }
 
     /// Lets the writer end once all replies are written.

@@ -19,6 +19,7 @@ use xsan_formats::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::Closed;
 use super::access::Access;
+use super::kernel::Kernel;
 use super::rules::{Agreed, REQUEST_BYTES_MAX};
 use super::window::Window;
 use super::wire::{self, ContextQuery, ExportQuery, OptionHeader, hello, option, reply};
@@ -37,14 +38,14 @@ pub(super) struct Negotiated<V: Volumes> {
     pub attachment: Attachment<V>,
     pub agreed: Agreed,
     pub kind: PeerKind,
-    pub window: Option<Window>,
+    pub pool: Option<(Window, Kernel)>,
 }
 
 /// The step that follows an option.
 enum Next<V: Volumes> {
     Option,
     StartTls,
-    OfferWindow,
+    ServePool,
     Transmission(Attachment<V>, PeerKind),
     /// The client ended the handshake with `ABORT`.
     End,
@@ -66,7 +67,7 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
     send(writer, wire::greeting(), timeout).await?;
     let Some(flags) = in_time(timeout, receiver.array::<4>()).await? else { return Ok(None) };
     let mut handshake = Handshake::new(volumes, opener, access, u32::from_be_bytes(flags))?;
-    let mut window = None;
+    let mut pool = None;
     for _ in 0..OPTIONS_MAX {
         let Some((option, payload)) = in_time(timeout, next_option(receiver)).await? else {
             return Ok(None);
@@ -77,14 +78,20 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
         match next {
             Next::Option => {}
             Next::End => return Ok(None),
-            Next::OfferWindow => {
+            Next::ServePool => {
                 let mut out = Vec::new();
                 wire::option_reply(&mut out, option, reply::ACK, &[]);
-                if let Some(socket) = local.filter(|_| window.is_none()) {
-                    window = Some(Window::offer(socket, &out)?);
+                if let Some(socket) = local.filter(|_| pool.is_none() && !opener.is_unprivileged) {
+                    let window = Window::offer(socket, &out)?;
+                    pool = Some((window, in_time(timeout, Kernel::receive(socket)).await?));
                 } else {
                     out.clear();
-                    refuse(&mut out, option, reply::ERR_UNSUP, "only once, and on the Unix socket");
+                    refuse(
+                        &mut out,
+                        option,
+                        reply::ERR_UNSUP,
+                        "only once, for an operator on the Unix socket",
+                    );
                     send(writer, out, timeout).await?;
                 }
             }
@@ -95,8 +102,8 @@ pub(super) async fn negotiate<S: Socket, V: Volumes>(
             }
             Next::Transmission(attachment, kind) => {
                 handshake.access.bind_to(receiver.stream(), &attachment.export.name);
-                let agreed = Agreed { window: window.is_some(), ..handshake.agreed_for(&attachment.export) };
-                return Ok(Some(Negotiated { attachment, agreed, kind, window }));
+                let agreed = Agreed { is_pool: pool.is_some(), ..handshake.agreed_for(&attachment.export) };
+                return Ok(Some(Negotiated { attachment, agreed, kind, pool }));
             }
         }
     }
@@ -167,7 +174,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
             allocation: selected.is_some_and(|selected| selected.allocation),
             since: selected.and_then(|selected| selected.since),
             read_only: export.is_read_only,
-            window: false,
+            is_pool: false,
         }
     }
 
@@ -200,7 +207,7 @@ impl<'a, V: Volumes> Handshake<'a, V> {
                 return Ok(Next::StartTls);
             }
             option::GO => return Ok(self.on_go(payload, out).await),
-            option::WINDOW => return Ok(Next::OfferWindow),
+            option::POOL => return Ok(Next::ServePool),
             option::INFO => self.on_info(payload, out),
             option::LIST if payload.is_empty() => {
                 for export in

@@ -3,6 +3,7 @@
 //! - `accept` accepts connections, and spreads them over the gateways of all shards.
 //! - `handshake` agrees on an export with the client, as `access` allows. Then `session` receives its requests.
 //! - `request` carries out each request and replies, and `gateway::outbox` sends the replies.
+//! - `window` and `kernel` shorten the way of a pool's writes and reads.
 //! - `wire` encodes and decodes the protocol, and `rules` holds the decisions that need no I/O.
 //!
 //! The gateway hands every request to `volume` and knows nothing below it.
@@ -21,6 +22,7 @@
 mod accept;
 mod access;
 mod handshake;
+mod kernel;
 mod request;
 pub mod rules;
 mod session;

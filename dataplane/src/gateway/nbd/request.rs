@@ -15,7 +15,7 @@ use xsan_formats::units::PAGE_SIZE;
 use super::Closed;
 use super::rules;
 use super::session::{Context, End};
-use super::wire::{self, Errno, Failure, Request, command};
+use super::wire::{self, Errno, Failure, Request, command, flag};
 use crate::disk::monoio_buffers::Gather;
 use crate::gateway::budget::{Permit, Slots};
 use crate::gateway::outbox::push_plain;
@@ -211,26 +211,6 @@ impl<V: Volumes> Context<V> {
         });
     }
 
-    /// Reads one piece to its place in the window. The last piece sends the reply.
-    pub async fn read_to_window(
-        self: Rc<Self>,
-        request: Request,
-        (piece, at): (Piece, usize),
-        mut permit: Permit,
-        progress: Progress,
-    ) {
-        let window = self.window.as_ref().expect("the client has asked for it");
-        let error = self.read(piece, &permit).await.map(|segments| window.put(at, &segments)).err();
-        permit.release_slots();
-        match progress.finish_piece(error) {
-            Some(Some(error)) => self.refuse(&request, error, permit),
-            Some(None) => {
-                self.outbox.push([permit], |out| out.push_head(&wire::simple_reply(request.cookie, None)))
-            }
-            None => {}
-        }
-    }
-
     /// Reads one piece of a reply that is one run of data. The last piece sends the reply.
     pub async fn read_part(
         self: Rc<Self>,
@@ -263,6 +243,9 @@ impl<V: Volumes> Context<V> {
             Ok(pieces) => pieces,
             Err(error) => return self.refuse(request, error, permit),
         };
+        if request.flags & flag::FOR_KERNEL != 0 {
+            return self.answer_kernel(request, pieces, permit);
+        }
         self.outbox.push([permit], |out| {
             if self.agreed.structured {
                 let length = request.length as usize;
@@ -272,6 +255,26 @@ impl<V: Volumes> Context<V> {
             }
             pieces.into_iter().for_each(|segments| push_plain(out, segments));
         });
+    }
+
+    fn answer_kernel(
+        &self,
+        request: &Request,
+        pieces: impl IntoIterator<Item = Segments>,
+        mut permit: Permit,
+    ) {
+        let mut kernel = self.kernel.borrow_mut();
+        let Some(kernel) = kernel.as_mut() else { return };
+        match kernel.answer(request.cookie, request.length, pieces) {
+            Ok(()) => {
+                permit.release_slots();
+                self.outbox.push_late(permit, &wire::simple_reply(request.cookie, None));
+            }
+            Err(error) => {
+                xsan_common::warn_limited!(%error, "the kernel has refused the data of a pool's read");
+                self.refuse(request, Errno::Io.into(), permit);
+            }
+        }
     }
 
     /// Answers for each of the selected contexts, with a chunk of its own.

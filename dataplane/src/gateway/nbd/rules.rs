@@ -47,13 +47,13 @@ pub struct Agreed {
     /// Block status shows which parts have changed since the snapshot with this handle.
     pub since: Option<VolumeHandle>,
     pub read_only: bool,
-    /// The client shares a `window` with its session.
-    pub window: bool,
+    /// The client shares a `window` and a channel to the `kernel` with its session.
+    pub is_pool: bool,
 }
 
-/// The place of a request's data in the window, if it is not on the socket.
+/// The place of a write's data in the window, if it is not on the socket.
 pub(super) fn place_in_window(request: &Request, agreed: Agreed) -> Option<usize> {
-    (agreed.window && request.flags & flag::IN_WINDOW != 0).then_some(request.cookie as u32 as usize)
+    (agreed.is_pool && request.flags & flag::IN_WINDOW != 0).then_some(request.cookie as u32 as usize)
 }
 
 /// Returns the command of a request if it is valid for a volume of `size_bytes`.
@@ -63,12 +63,13 @@ pub fn check(request: &Request, agreed: Agreed, size_bytes: u64) -> Result<Comma
     // The protocol allows FUA on every command, and some known clients set it on reads.
     let allowed = flag::FUA
         | match request.command {
-            command::READ | command::WRITE
+            command::WRITE
                 if place_in_window(request, agreed)
                     .is_some_and(|at| at + request.length as usize <= WINDOW_BYTES) =>
             {
                 flag::IN_WINDOW
             }
+            command::READ if agreed.is_pool && request.flags & flag::FOR_KERNEL != 0 => flag::FOR_KERNEL,
             command::READ if agreed.structured => flag::DF,
             command::WRITE_ZEROES => flag::NO_HOLE | flag::FAST_ZERO,
             command::BLOCK_STATUS => flag::REQ_ONE,
@@ -84,7 +85,7 @@ pub fn check(request: &Request, agreed: Agreed, size_bytes: u64) -> Result<Comma
     let has = |bit| request.flags & bit != 0;
     let fua = has(flag::FUA);
     let (found, past_end) = match request.command {
-        command::READ => (Command::Read { dont_fragment: has(flag::DF) }, Errno::Inval),
+        command::READ => (Command::Read { dont_fragment: has(flag::DF | flag::FOR_KERNEL) }, Errno::Inval),
         command::WRITE => (Command::Write { fua }, Errno::NoSpc),
         command::TRIM => (Command::Trim { fua }, Errno::Inval),
         command::CACHE => (Command::Cache, Errno::Inval),
@@ -136,7 +137,7 @@ mod tests {
 
     const SIZE: u64 = 1 << 30;
     const FULL: Agreed =
-        Agreed { structured: true, allocation: true, since: None, read_only: false, window: false };
+        Agreed { structured: true, allocation: true, since: None, read_only: false, is_pool: false };
 
     fn request(command: u16, flags: u16, offset: u64, length: u32) -> Request {
         Request { flags, command, cookie: 1, offset, length }
@@ -193,18 +194,25 @@ mod tests {
 
     #[test]
     fn data_in_a_window_lies_within_one_that_was_agreed() {
-        let shared = Agreed { window: true, ..FULL };
+        let shared = Agreed { is_pool: true, ..FULL };
         let at = |command, place: usize| Request {
             cookie: 7 << 32 | place as u64,
             ..request(command, flag::IN_WINDOW, 0, 4096)
         };
-        for command in [command::READ, command::WRITE] {
-            assert!(check(&at(command, WINDOW_BYTES - 4096), shared, SIZE).is_ok());
-            assert_eq!(check(&at(command, WINDOW_BYTES - 4095), shared, SIZE), Err(Errno::Inval));
-            assert_eq!(check(&at(command, u32::MAX as usize), shared, SIZE), Err(Errno::Inval));
-            assert_eq!(check(&at(command, 0), FULL, SIZE), Err(Errno::Inval));
-        }
-        assert_eq!(check(&at(command::TRIM, 0), shared, SIZE), Err(Errno::Inval));
+        assert!(check(&at(command::WRITE, WINDOW_BYTES - 4096), shared, SIZE).is_ok());
+        assert_eq!(check(&at(command::WRITE, WINDOW_BYTES - 4095), shared, SIZE), Err(Errno::Inval));
+        assert_eq!(check(&at(command::WRITE, u32::MAX as usize), shared, SIZE), Err(Errno::Inval));
+        assert_eq!(check(&at(command::WRITE, 0), FULL, SIZE), Err(Errno::Inval));
+        assert_eq!(check(&at(command::READ, 0), shared, SIZE), Err(Errno::Inval));
+    }
+
+    #[test]
+    fn only_the_reads_of_a_pool_go_to_the_kernel() {
+        let pool = Agreed { is_pool: true, ..FULL };
+        let of = |command| request(command, flag::FOR_KERNEL, 0, 4096);
+        assert_eq!(check(&of(command::READ), pool, SIZE), Ok(Command::Read { dont_fragment: true }));
+        assert_eq!(check(&of(command::READ), FULL, SIZE), Err(Errno::Inval));
+        assert_eq!(check(&of(command::WRITE), pool, SIZE), Err(Errno::Inval));
     }
 
     #[test]

@@ -14,7 +14,7 @@
 //!
 //! Source: <https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>, "Transmission phase".
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::os::fd::RawFd;
 use std::pin::pin;
@@ -31,6 +31,7 @@ use xsan_formats::map::Limits;
 use xsan_formats::units::PAGE_SIZE;
 
 use super::handshake::Negotiated;
+use super::kernel::Kernel;
 use super::request::{Assembly, BLOCK_STATUS_HELD_BYTES, Progress, placed_bytes, slots};
 use super::rules::{self, ASSEMBLED_BYTES_MAX, Agreed, Command, SKIPPED_BYTES_MAX};
 use super::window::Window;
@@ -64,7 +65,9 @@ pub(super) struct Context<V: Volumes> {
     /// Why the session was ended from outside. `None` also stands for a client that stalled.
     ended: Cell<Option<End>>,
     pub(super) agreed: Agreed,
-    pub(super) window: Option<Window>,
+    window: Option<Window>,
+    /// `None` also once the client is gone. Until its channel closes, the kernel keeps the requests of a dead pool waiting.
+    pub(super) kernel: RefCell<Option<Kernel>>,
     pub(super) budget: Rc<Budget>,
     pub(super) outbox: Rc<Outbox>,
     /// The client has not yet sent the rest of a payload, and a buffer is held for it.
@@ -136,8 +139,13 @@ impl<V: Volumes> Context<V> {
 
     /// Cancels the client's requests and drops its replies.
     fn end(&self) {
-        self.client.cancel();
+        self.cancel();
         self.outbox.abort();
+    }
+
+    fn cancel(&self) {
+        self.client.cancel();
+        self.kernel.take();
     }
 }
 
@@ -165,6 +173,7 @@ where
 {
     let options = &gateway.options;
     receiver.grow(options.receive_bytes);
+    let (window, kernel) = negotiated.pool.unzip();
     let context = Rc::new(Context {
         throttle: gateway.counters.throttles.of(negotiated.attachment.export.volume),
         client: Client::new(negotiated.attachment.export.token, peer),
@@ -172,7 +181,8 @@ where
         socket: Cell::new(Some(socket)),
         ended: Cell::new(None),
         agreed: negotiated.agreed,
-        window: negotiated.window,
+        window,
+        kernel: RefCell::new(kernel),
         budget: Budget::new(
             options.bytes_in_flight_max,
             options.operations_in_flight_max,
@@ -282,7 +292,7 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
             self.on_request(request).await?;
         }
         if !self.context.counters.is_stopping() {
-            self.context.client.cancel();
+            self.context.cancel();
         }
         Ok(())
     }
@@ -426,16 +436,6 @@ impl<R: AsyncReadRent, V: Volumes> Session<R, V> {
     async fn on_read(&mut self, request: &Request, dont_fragment: bool) -> Result<(), Closed> {
         let context = &self.context;
         context.counters.read_bytes.fetch_add(u64::from(request.length), Ordering::Relaxed);
-        if let Some(at) = rules::place_in_window(request, context.agreed) {
-            let pieces = pieces::pieces(request.offset, request.length);
-            let progress = Progress::new(pieces.clone().count());
-            for piece in pieces {
-                let permit = context.budget.admit(slots(piece)).await;
-                let at = at + (piece.offset - request.offset) as usize;
-                start(|| Rc::clone(context).read_to_window(*request, (piece, at), permit, progress.clone()));
-            }
-            return Ok(());
-        }
         let chunks = context.agreed.structured && !dont_fragment;
         if !chunks && request.length > ASSEMBLED_BYTES_MAX {
             return context.stream_read(request).await;

@@ -1,6 +1,6 @@
-//! Window: memory that a client on the Unix socket shares with its session, so that payloads need not pass the socket.
+//! Window: memory that a client on the Unix socket shares with its session, so that the data of writes need not pass the socket.
 //!
-//! `wire::option::WINDOW` asks for it. A read or write with `wire::flag::IN_WINDOW` has no payload on the socket.
+//! `wire::option::POOL` asks for it. A write with `wire::flag::IN_WINDOW` has no payload on the socket.
 //! The lower half of its cookie is the place of its data here. Requests and replies keep their way and their order.
 //!
 //! The gateway makes the file and seals its size. So a client can change only bytes, which are copied before any use.
@@ -16,7 +16,6 @@ use vm_memory::{FileOffset, MmapRegion, VolatileMemory};
 use xsan_formats::limits::WINDOW_BYTES;
 
 use crate::disk::os;
-use crate::volume::request::{Segment, Segments};
 
 pub(super) struct Window(MmapRegion);
 
@@ -41,24 +40,8 @@ impl Window {
         if sent == reply.len() { Ok(Self(region)) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 
-    /// `rules::check` has checked the range, as for `put`.
+    /// `rules::check` has checked the range.
     pub fn take(&self, at: usize, into: &mut [u8]) {
         self.0.get_slice(at, into.len()).expect("the range is in the window").copy_to(into);
-    }
-
-    pub fn put(&self, mut at: usize, segments: &Segments) {
-        static ZEROES: [u8; 4096] = [0; 4096];
-        let mut copy = |bytes: &[u8]| {
-            self.0.get_slice(at, bytes.len()).expect("the range is in the window").copy_from(bytes);
-            at += bytes.len();
-        };
-        for segment in segments {
-            match *segment {
-                Segment::Data(ref data) => copy(data),
-                Segment::Zero(bytes) => (0..bytes as usize)
-                    .step_by(ZEROES.len())
-                    .for_each(|done| copy(&ZEROES[..ZEROES.len().min(bytes as usize - done)])),
-            }
-        }
     }
 }

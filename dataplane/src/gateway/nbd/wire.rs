@@ -53,8 +53,8 @@ pub mod option {
     pub const STRUCTURED_REPLY: u32 = 8;
     pub const LIST_META_CONTEXT: u32 = 9;
     pub const SET_META_CONTEXT: u32 = 10;
-    /// An option of XSAN: the `ACK` brings the file of a `super::super::window`.
-    pub const WINDOW: u32 = 0x5801;
+    /// An option of XSAN: the `ACK` brings the file of a `window`. The client then sends one byte with its channel to the `kernel`.
+    pub const POOL: u32 = 0x5802;
 }
 
 /// Kinds of option replies. Errors have bit 31 set.
@@ -98,7 +98,9 @@ pub mod flag {
     pub const DF: u16 = 1 << 2;
     pub const REQ_ONE: u16 = 1 << 3;
     pub const FAST_ZERO: u16 = 1 << 4;
-    /// A flag of XSAN: the data is in the window.
+    /// A flag of XSAN: the data of a read goes to the kernel.
+    pub const FOR_KERNEL: u16 = 1 << 14;
+    /// A flag of XSAN: the data of a write is in the window.
     pub const IN_WINDOW: u16 = 1 << 15;
 }
 

@@ -126,8 +126,14 @@ pub fn is_unmounted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ECONNABORTED))
 }
 
+/// The main process makes the channel the standard input of its worker.
+pub const fn descriptor() -> BorrowedFd<'static> {
+    rustix::stdio::stdin()
+}
+
 impl Channel {
-    pub fn new(channel: BorrowedFd<'static>) -> io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
+        let channel = descriptor();
         fcntl_setfl(channel, fcntl_getfl(channel)? | OFlags::NONBLOCK)?;
         // SAFETY: the descriptor is borrowed for the rest of the process.
         Ok(Self(unsafe { AsyncFd::register_with_interest(channel, Interest::READABLE) }?))

@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, RwLock};
 use xsan_client::overlay::HEAD_BYTES;
-use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError, Payload};
+use xsan_client::{DISK_REQUEST_MAX, Disk, DiskError};
 use xsan_common::net::reconnect::Reconnecting;
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::{FileLock, FileUse, LockAction};
 use xsan_protocol::units::{PAGE_SIZE, SECTOR_SIZE};
 
 use super::calls::{Errno, WAIT_MAX};
+use super::channel;
 use super::holds::Holds;
 use super::locks::{Holder, LockRequest, Locks, OwnerRecord};
 use super::names::{Names, whole_sectors};
@@ -43,6 +44,8 @@ const PROBE_BYTES: u32 = 0x8200;
 const RANGE_MAX: u64 = 1 << 31;
 /// How long a request waits while another owner has the volume.
 const OWNER_WAIT: Duration = Duration::from_secs(20);
+/// Longest wait of a close for earlier requests. The locks of its file end only afterwards.
+const LAST_REPLY_WAIT: Duration = Duration::from_millis(200);
 /// Wait before the next attempt.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -185,7 +188,9 @@ impl File {
             // The file may have a new name, and another volume the old one.
             names.of_open_file(*ino).await.map_err(OpenError::Final)?;
             let name = names.name_of(*ino).map_err(OpenError::Final)?;
-            let opened = Disk::open_here_shared(socket, &name).await.map_err(OpenError::Gateway)?;
+            let opened = Disk::open_for_kernel(socket, &name, channel::descriptor())
+                .await
+                .map_err(OpenError::Gateway)?;
             locks.confirm().await.map_err(OpenError::Final)?;
             Ok(opened)
         };
@@ -316,23 +321,43 @@ impl File {
         }
     }
 
-    pub async fn read(&self, offset: u64, length: u32) -> Result<Payload, Errno> {
+    pub async fn read(&self, offset: u64, length: u32) -> Result<Vec<u8>, Errno> {
+        self.read_for(None, offset, length).await.map(Option::unwrap_or_default)
+    }
+
+    /// Reads for the kernel's request `unique`, if there is one. `None`: the node has answered that request.
+    pub async fn read_for(
+        &self,
+        unique: Option<u64>,
+        offset: u64,
+        length: u32,
+    ) -> Result<Option<Vec<u8>>, Errno> {
         let _request = self.volume.requests.read().await;
         let (from, mut end) = (offset - offset % SECTOR, offset + u64::from(length));
         end = end.min(self.size_for(end).await?);
-        let data = loop {
+        let mut data = loop {
             if offset >= end {
-                return Ok(Vec::new().into());
+                return Ok(Some(Vec::new()));
             }
             let whole = (whole_sectors(end) - from) as u32;
-            match self.repeat(|disk| async move { disk.read_payload(from, whole).await }).await {
+            let unique = unique.filter(|_| u64::from(whole) == end - offset);
+            let read = |disk: Disk| async move {
+                match unique {
+                    Some(unique) => disk.read_for_kernel(unique, from, whole).await,
+                    None => Box::pin(disk.read(from, whole)).await.map(Some),
+                }
+            };
+            match self.repeat(read).await {
                 // Another host may have ended its growth ahead.
                 Err(libc::EINVAL) => end = Box::pin(self.size_below(end)).await?,
                 data => break data?,
             }
         };
-        let wanted = &data[(offset - from) as usize..(end - from) as usize];
-        Ok(if wanted.len() == data.len() { data } else { wanted.to_vec().into() })
+        if let Some(data) = &mut data {
+            data.truncate((end - from) as usize);
+            data.drain(..(offset - from) as usize);
+        }
+        Ok(data)
     }
 
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Errno> {
@@ -459,6 +484,12 @@ impl File {
             return Ok(());
         }
         self.repeat(|disk| async move { disk.flush().await }).await
+    }
+
+    /// Ends the session after its last request. The reply to a read can come later than the close of its program.
+    pub async fn close_after_requests(&self) {
+        let _no_requests = tokio::time::timeout(LAST_REPLY_WAIT, self.volume.requests.write()).await;
+        self.close().await;
     }
 
     /// Ends the session. The next request opens the volume again.

@@ -251,7 +251,7 @@ impl Filesystem for LibvirtPools {
                 if is_last {
                     // Asynchronous writes may have ended after the close.
                     file.make_exact_soon().await;
-                    file.close().await;
+                    file.close_after_requests().await;
                 }
                 file.end_locks().await;
             }

@@ -118,7 +118,11 @@ impl Loops {
                 let data = Box::pin(tpms.read(header.ino, read.offset, read.length)).await;
                 answer(data.as_deref().map_err(|errno| *errno));
             }
-            Request::Read(read) => answer(self.read(header, read).await.as_deref().map_err(|errno| *errno)),
+            Request::Read(read) => match self.read(header, read).await {
+                Ok(None) => {}
+                Ok(Some(data)) => answer(Ok(&data)),
+                Err(errno) => answer(Err(errno)),
+            },
             Request::Write(write, data) => {
                 // `fuse_write_out`.
                 let written = [write.length, 0];
@@ -133,7 +137,8 @@ impl Loops {
         }
     }
 
-    async fn read(&self, header: Header, read: Transfer) -> Result<xsan_client::Payload, Errno> {
+    /// `None`: the node has answered the request.
+    async fn read(&self, header: Header, read: Transfer) -> Result<Option<Vec<u8>>, Errno> {
         // QEMU probes the alignment for O_DIRECT with this read (`raw_probe_alignment`). If it succeeds,
         // QEMU assumes 4096 bytes and refuses files of other sizes. Its next probe has 512 bytes.
         if read.flags & libc::O_DIRECT != 0 && (read.offset, read.length) == (0, 1) {
@@ -142,7 +147,10 @@ impl Loops {
         if read.offset == 0 {
             self.handles.on_first_read(header.ino);
         }
-        self.handles.get(FileHandle(read.handle))?.read(read.offset, read.length).await
+        self.handles
+            .get(FileHandle(read.handle))?
+            .read_for(Some(header.unique), read.offset, read.length)
+            .await
     }
 
     async fn write(&self, header: Header, write: Transfer, data: &[u8]) -> Result<(), Errno> {

@@ -112,7 +112,7 @@ pub fn serve(served: impl Filesystem, handles: Handles, runtime: &Handle, count:
     let session = Session::from_fd(served, socket.into(), SessionACL::All, Config::default())?;
     let mut answer = vec![0; MESSAGE_BYTES_MAX];
     others.recv(&mut answer)?;
-    let channel = Channel::new(rustix::stdio::stdin())?;
+    let channel = Channel::new()?;
     let loops = Arc::new(Loops { channel, others, handles, backlog: Notify::new() });
     let (ended, end) = mpsc::channel();
     let start = |work: Box<dyn FnOnce() -> io::Result<()> + Send>| {

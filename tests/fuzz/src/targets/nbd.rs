@@ -152,7 +152,7 @@ fn check_request(bytes: &[u8]) -> anyhow::Result<Verdict> {
         for (structured, allocation) in [(false, false), (true, true)] {
             let allowed = rules::check(
                 &request,
-                Agreed { structured, allocation, since: None, read_only: false, window: false },
+                Agreed { structured, allocation, since: None, read_only: false, is_pool: false },
                 size_bytes,
             );
             let Ok(found) = allowed else { continue };
