@@ -32,12 +32,12 @@ FIRST="($FIRST_AS_USER | $FIRST_AS_ROOT)"
 GUESTS=$(with_nodes guests::)
 declare -A SLICES=(
     [guest-disks]=$(with_nodes 'guests::\w+$')
-    [guest-formats]=$(with_nodes guests::{formats,exports}::)
+    [guest-formats]=$(with_nodes guests::{formats,exports,growth}::)
     [guest-nvme]=$(with_nodes guests::nvme::)
     [guest-server]=$(with_nodes guests::server::)
     [browser]=$(with_nodes page::{backups,daily_work,guests}::)
     [suites]=$(with_nodes files::public_suites s3::programs::)
-    [soaks]=$(with_nodes age::{soak,files}:: timed::mix:: sharing::random_calls mirrors::random_commands growth::thirty)
+    [soaks]=$(with_nodes age::{soak,files}:: timed::mix:: sharing::random_calls mirrors::random_commands)
     [large]=$(with_nodes {s3,snapshots}::large:: quick_start::the_playground)
 )
 SLICES[guest-faults]="($GUESTS - ${SLICES[guest-disks]} - ${SLICES[guest-formats]} - ${SLICES[guest-nvme]} - ${SLICES[guest-server]})"

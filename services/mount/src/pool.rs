@@ -5,7 +5,7 @@
 //! Names come from the node's control process over gRPC, and data over the node's NBD socket.
 //! While one of them restarts, requests wait.
 //!
-//! - `mount`, `worker`, `records`: the two processes, and the state that a worker leaves to the next
+//! - `mount`, `worker`, `records`, `messages`: the two processes, and the state that a worker leaves to the next
 //! - `calls`: calls to the control process, which wait for the node
 //! - `names`: volumes as files, with their attributes
 //! - `file`: the content of one open file
@@ -40,6 +40,7 @@ mod handles;
 mod holds;
 mod locks;
 mod loops;
+mod messages;
 mod mount;
 mod names;
 mod records;

@@ -21,6 +21,8 @@ mod exports;
 mod failures;
 #[path = "guests/formats.rs"]
 mod formats;
+#[path = "guests/growth.rs"]
+mod growth;
 #[path = "guests/mirrors.rs"]
 mod mirrors;
 #[path = "guests/nvme.rs"]

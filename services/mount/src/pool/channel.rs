@@ -5,22 +5,22 @@
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
 
-use rustix::buffer::spare_capacity;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::calls::Errno;
-use crate::kernel::REQUEST_MAX;
+use super::messages::{Message, Messages};
 
 const FUSE_READ: u32 = 15;
 const FUSE_WRITE: u32 = 16;
 const FUSE_FSYNC: u32 = 20;
 const FUSE_FALLOCATE: u32 = 43;
 const FUSE_LSEEK: u32 = 46;
-/// The kernel refuses a buffer without room for the longest write and its headers.
-pub const MESSAGE_BYTES_MAX: usize = REQUEST_MAX as usize + 4096;
+/// Requests that get no answer: `FUSE_FORGET`, `FUSE_INTERRUPT` and `FUSE_BATCH_FORGET`.
+const NOTICES: [u32; 3] = [2, 36, 42];
+const FUSE_INT_REQ_BIT: u64 = 1;
 
 /// `fuse_in_header`.
 #[derive(Clone, Copy, FromBytes, Immutable, KnownLayout)]
@@ -34,6 +34,12 @@ pub struct Header {
     /// The thread that waits.
     pub pid: u32,
     _rest: u32,
+}
+
+impl Header {
+    pub fn awaits_answer(&self) -> bool {
+        !NOTICES.contains(&self.opcode)
+    }
 }
 
 /// `fuse_read_in` and `fuse_write_in`.
@@ -71,12 +77,12 @@ pub struct Allocation {
 }
 
 /// `fuse_out_header`.
-#[derive(IntoBytes, Immutable)]
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
-struct AnswerHeader {
+pub struct AnswerHeader {
     length: u32,
     error: i32,
-    unique: u64,
+    pub unique: u64,
 }
 
 const _: () = assert!(size_of::<Header>() == 40 && size_of::<Transfer>() == 40 && size_of::<Seek>() == 24);
@@ -85,7 +91,8 @@ const _: () = assert!(size_of::<Allocation>() == 32);
 /// A request about the content of an open file.
 pub enum Request {
     Read(Transfer),
-    Write(Transfer, Vec<u8>),
+    /// See [`data_of`].
+    Write(Transfer),
     /// With the handle.
     Sync(u64),
     Seek(Seek),
@@ -96,7 +103,7 @@ impl Request {
     /// The length of its data.
     pub const fn bytes(&self) -> u32 {
         match self {
-            Self::Read(transfer) | Self::Write(transfer, _) => transfer.length,
+            Self::Read(transfer) | Self::Write(transfer) => transfer.length,
             Self::Sync(_) | Self::Seek(_) | Self::Allocate(_) => 0,
         }
     }
@@ -107,10 +114,7 @@ pub fn decode(message: &[u8]) -> Option<(Header, Request)> {
     let (header, body) = Header::read_from_prefix(message).ok()?;
     let request = match header.opcode {
         FUSE_READ => Request::Read(Transfer::read_from_prefix(body).ok()?.0),
-        FUSE_WRITE => {
-            let (transfer, data) = Transfer::read_from_prefix(body).ok()?;
-            Request::Write(transfer, data.get(..transfer.length as usize)?.to_vec())
-        }
+        FUSE_WRITE => Request::Write(Transfer::read_from_prefix(body).ok()?.0),
         FUSE_FSYNC => Request::Sync(u64::read_from_prefix(body).ok()?.0),
         FUSE_FALLOCATE => Request::Allocate(Allocation::read_from_prefix(body).ok()?.0),
         FUSE_LSEEK => Request::Seek(Seek::read_from_prefix(body).ok()?.0),
@@ -119,7 +123,15 @@ pub fn decode(message: &[u8]) -> Option<(Header, Request)> {
     Some((header, request))
 }
 
-pub struct Channel(AsyncFd<BorrowedFd<'static>>);
+/// The data in the message of a write.
+pub fn data_of(message: &[u8]) -> &[u8] {
+    &message[size_of::<Header>() + size_of::<Transfer>()..]
+}
+
+pub struct Channel {
+    file: AsyncFd<BorrowedFd<'static>>,
+    messages: &'static Messages,
+}
 
 /// Whether an error of the channel means that the directory is unmounted.
 pub fn is_unmounted(error: &io::Error) -> bool {
@@ -132,26 +144,35 @@ pub const fn descriptor() -> BorrowedFd<'static> {
 }
 
 impl Channel {
-    pub fn new() -> io::Result<Self> {
+    pub fn new(messages: &'static Messages) -> io::Result<Self> {
         let channel = descriptor();
         fcntl_setfl(channel, fcntl_getfl(channel)? | OFlags::NONBLOCK)?;
         // SAFETY: the descriptor is borrowed for the rest of the process.
-        Ok(Self(unsafe { AsyncFd::register_with_interest(channel, Interest::READABLE) }?))
+        Ok(Self { file: unsafe { AsyncFd::register_with_interest(channel, Interest::READABLE) }?, messages })
     }
 
-    /// Replaces `message` with the next request. Returns `false` if none waits.
-    pub fn receive(&self, message: &mut Vec<u8>) -> io::Result<bool> {
-        message.clear();
-        match rustix::io::read(self.0.get_ref(), spare_capacity(message)) {
-            Ok(_) => Ok(true),
-            Err(rustix::io::Errno::AGAIN) => Ok(false),
-            Err(error) => Err(error.into()),
+    /// Returns the next request, unless none waits.
+    pub fn receive(&self) -> io::Result<Option<Message>> {
+        match self.messages.receive(|slot| Ok(rustix::io::read(self.file.get_ref(), slot)?)) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            message => message.map(Some),
         }
+    }
+
+    /// Whether the kernel waits for this channel's answer to a request that an earlier worker has received.
+    ///
+    /// It accepts an answer to the interruption of exactly such a request. Without an error, that answer changes nothing.
+    pub fn is_unanswered(&self, message: &[u8]) -> bool {
+        Header::read_from_prefix(message).is_ok_and(|(header, _)| {
+            let (length, unique) = (size_of::<AnswerHeader>() as u32, header.unique | FUSE_INT_REQ_BIT);
+            let probe = AnswerHeader { length, error: 0, unique };
+            header.awaits_answer() && rustix::io::write(self.file.get_ref(), probe.as_bytes()).is_ok()
+        })
     }
 
     /// Waits for a request that has come since the last call, or for the unmount.
     pub async fn arrival(&self) -> io::Result<()> {
-        self.0.ready(Interest::READABLE | Interest::ERROR).await?.clear_ready();
+        self.file.ready(Interest::READABLE | Interest::ERROR).await?.clear_ready();
         Ok(())
     }
 
@@ -163,7 +184,7 @@ impl Channel {
 
     /// Sends one whole answer.
     pub fn send(&self, parts: &[IoSlice<'_>]) {
-        match rustix::io::writev(self.0.get_ref(), parts) {
+        match rustix::io::writev(self.file.get_ref(), parts) {
             // The request has ended with its mount.
             Ok(_) | Err(rustix::io::Errno::NOENT | rustix::io::Errno::NODEV) => {}
             Err(error) => tracing::warn!(%error, "the kernel has refused an answer"),

@@ -5,9 +5,10 @@
 //!
 //! Invariant: no request blocks its thread, so a stuck volume delays no other.
 
-use std::io;
+use std::collections::HashMap;
+use std::io::{self, IoSlice};
 use std::os::unix::net::UnixDatagram;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use fuser::FileHandle;
@@ -18,8 +19,9 @@ use tokio::task::{JoinSet, coop};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::calls::Errno;
-use super::channel::{self, Allocation, Channel, Header, MESSAGE_BYTES_MAX, Request, Seek, Transfer};
+use super::channel::{self, Allocation, AnswerHeader, Channel, Header, Request, Seek, Transfer};
 use super::handles::Handles;
+use super::messages::Message;
 use super::tpm;
 use crate::signals;
 
@@ -34,29 +36,34 @@ pub struct Loops {
     pub channel: Channel,
     /// Leads to `fuser`, which never keeps a sender waiting for long.
     pub others: UnixDatagram,
+    /// The requests that `fuser` has not answered yet, by their numbers.
+    pub passed_on: Mutex<HashMap<u64, Arc<Message>>>,
     pub handles: Handles,
     /// More requests may wait in the kernel.
     pub backlog: Notify,
 }
 
 impl Loops {
-    /// Runs `count` loops until the directory is unmounted.
-    pub async fn run(self: Arc<Self>, count: usize) -> io::Result<()> {
-        let mut loops = JoinSet::from_iter((0..count).map(|index| Arc::clone(&self).run_one(index == 0)));
+    /// Runs `count` loops until the directory is unmounted. `left`: the unanswered requests of earlier workers.
+    pub async fn run(self: Arc<Self>, count: usize, mut left: Vec<Message>) -> io::Result<()> {
+        let start = |index| Arc::clone(&self).run_one(index == 0, std::mem::take(&mut left));
+        let mut loops = JoinSet::from_iter((0..count).map(start));
         let Err(error) = loops.join_next().await.expect("there is a loop")?;
         if channel::is_unmounted(&error) { Ok(()) } else { Err(error) }
     }
 
-    async fn run_one(self: Arc<Self>, is_first: bool) -> io::Result<!> {
-        let (mut message, mut running) = (Vec::with_capacity(MESSAGE_BYTES_MAX), FuturesUnordered::new());
-        let mut awake_until = None;
+    async fn run_one(self: Arc<Self>, is_first: bool, mut left: Vec<Message>) -> io::Result<!> {
+        let (mut running, mut awake_until) = (FuturesUnordered::new(), None);
         loop {
             let mut bytes = 0;
-            while bytes < BATCH_BYTES && self.channel.receive(&mut message)? {
+            while bytes < BATCH_BYTES
+                && let Some(message) =
+                    left.pop().map_or_else(|| self.channel.receive(), |one| Ok(Some(one)))?
+            {
                 let request = channel::decode(&message);
                 bytes += request.as_ref().map_or(0, |(_, request)| request.bytes()).max(REQUEST_BYTES_MIN);
                 match request {
-                    None => self.pass_on(&message)?,
+                    None => self.pass_on(message)?,
                     Some((header, Request::Seek(seek)))
                         if let Some(known) = self.known_data(header, seek) =>
                     {
@@ -66,7 +73,7 @@ impl Loops {
                     // The runtime's budget would end a turn after a few requests.
                     Some((header, request)) => running.push(coop::unconstrained(signals::for_caller(
                         header.pid,
-                        self.carry_out(header, request),
+                        self.carry_out(header, request, message),
                     ))),
                 }
             }
@@ -97,20 +104,37 @@ impl Loops {
         }
     }
 
-    fn pass_on(&self, message: &[u8]) -> io::Result<()> {
-        match self.others.send(message) {
+    fn passed_on(&self) -> MutexGuard<'_, HashMap<u64, Arc<Message>>> {
+        self.passed_on.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pass_on(&self, message: Message) -> io::Result<()> {
+        let (header, _) = Header::read_from_prefix(&message).map_err(|_| io::ErrorKind::InvalidData)?;
+        let message = Arc::new(message);
+        if header.awaits_answer() {
+            self.passed_on().insert(header.unique, Arc::clone(&message));
+        }
+        match self.others.send(&message) {
             // Only an ioctl is that long, or a list of forgotten inodes. The kernel ignores an answer to the list.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
-                Header::read_from_prefix(message)
-                    .iter()
-                    .for_each(|(header, _)| self.channel.answer(header.unique, Err(libc::ENOTTY)));
+                self.channel.answer(header.unique, Err(libc::ENOTTY));
+                self.passed_on().remove(&header.unique);
                 Ok(())
             }
             result => result.map(drop),
         }
     }
 
-    async fn carry_out(&self, header: Header, request: Request) {
+    /// Gives the kernel an answer of `fuser`.
+    pub fn pass_back(&self, answer: &[u8]) {
+        self.channel.send(&[IoSlice::new(answer)]);
+        if let Ok((header, _)) = AnswerHeader::read_from_prefix(answer) {
+            self.passed_on().remove(&header.unique);
+        }
+    }
+
+    /// It keeps the message until the answer.
+    async fn carry_out(&self, header: Header, request: Request, message: Message) {
         let answer = |result: Result<&[u8], Errno>| self.channel.answer(header.unique, result);
         match request {
             Request::Read(read) if tpm::is_inside(header.ino) => {
@@ -123,10 +147,12 @@ impl Loops {
                 Ok(Some(data)) => answer(Ok(&data)),
                 Err(errno) => answer(Err(errno)),
             },
-            Request::Write(write, data) => {
+            Request::Write(write) => {
                 // `fuse_write_out`.
                 let written = [write.length, 0];
-                answer(self.write(header, write, &data).await.map(|()| written.as_bytes()));
+                answer(
+                    self.write(header, write, channel::data_of(&message)).await.map(|()| written.as_bytes()),
+                );
             }
             // These are boxed, because a future is as large as its largest step.
             Request::Sync(handle) => answer(Box::pin(self.sync(handle)).await.map(|()| &[][..])),

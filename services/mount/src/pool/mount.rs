@@ -1,4 +1,4 @@
-//! The mount, and the channels through which one worker after another takes its requests.
+//! The mount, and the channel through which one worker after another takes its requests.
 //!
 //! The kernel breaks open files when the last descriptor of a mount is closed. So the main process keeps one.
 //! Requests wait in the kernel while no worker reads them.
@@ -6,23 +6,23 @@
 //! Source: `include/uapi/linux/fuse.h` of Linux, for the numbers and messages.
 
 use std::fs::{self, File};
-use std::io::{self, IoSlice, Write};
-use std::os::fd::{AsFd, AsRawFd};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 use fuser::{Config, Filesystem, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::channel::{Channel, MESSAGE_BYTES_MAX};
+use super::channel::Channel;
 use super::handles::Handles;
 use super::loops::Loops;
-use crate::kernel::{check, detach, detach_dead, widen};
+use super::messages::{Messages, SLOT_BYTES};
+use crate::kernel::{detach, detach_dead, widen};
 
-const FUSE_DEV_IOC_CLONE: libc::Ioctl = libc::_IOR::<u32>(229, 0);
 const FUSE_INIT: u32 = 26;
 const FUSE_NOTIFY_RESEND: u32 = 7;
 const FUSE_UNIQUE_RESEND: u64 = 1 << 63;
@@ -65,13 +65,18 @@ impl Mount {
         Session::new(Properties, directory, &options).map(Self)
     }
 
-    /// Opens a channel for one worker. Closing it fails the requests that were read from it and not answered.
-    pub fn open_channel(&self) -> io::Result<File> {
-        let channel = File::options().read(true).write(true).open("/dev/fuse")?;
-        let mut mount = self.0.as_fd().as_raw_fd();
-        // SAFETY: both descriptors are open, and the kernel reads 4 bytes from the pointer.
-        check(unsafe { libc::ioctl(channel.as_raw_fd(), FUSE_DEV_IOC_CLONE, &raw mut mount) })?;
-        Ok(channel)
+    /// The channel for a worker. All workers have the same one, because only it can answer the requests that were read from it.
+    pub fn channel(&self) -> io::Result<OwnedFd> {
+        self.0.as_fd().try_clone_to_owned()
+    }
+
+    /// Lets the kernel queue the unanswered requests of an ended worker again, so that a worker of any release gets them.
+    ///
+    /// Linux before 6.9 refuses that. The next worker then finds them in its `messages`.
+    pub fn requeue(&self) {
+        // Length, kind, and request number 0.
+        let _ =
+            rustix::io::write(&self.0, [16, FUSE_NOTIFY_RESEND, 0, 0].map(u32::to_ne_bytes).as_flattened());
     }
 
     /// Files that are still open break.
@@ -83,16 +88,7 @@ impl Mount {
     }
 }
 
-/// Closes the channel of a worker that has ended. The kernel queues its unanswered requests again.
-///
-/// # Errors
-/// Linux is older than 6.9. These requests fail instead.
-pub fn requeue(mut channel: File) -> io::Result<()> {
-    // Length, kind, and request number 0.
-    channel.write_all([16, FUSE_NOTIFY_RESEND, 0, 0].map(u32::to_ne_bytes).as_flattened())
-}
-
-/// Returns a number that no other request of this mount has. It stays the same after [`requeue`].
+/// Returns a number that no other request of this mount has. It stays the same after [`Mount::requeue`].
 pub fn number_of(request: &Request) -> u64 {
     request.request_id().0 & !FUSE_UNIQUE_RESEND
 }
@@ -101,7 +97,13 @@ pub fn number_of(request: &Request) -> u64 {
 ///
 /// `fuser` reads one request at a time, and sleeps between them. So `loops` read the channel, and pass a request about
 /// names or locks on through a socket. Its answer returns the same way.
-pub fn serve(served: impl Filesystem, handles: Handles, runtime: &Handle, count: usize) -> io::Result<()> {
+pub fn serve(
+    served: impl Filesystem,
+    handles: Handles,
+    messages: File,
+    runtime: &Handle,
+    count: usize,
+) -> io::Result<()> {
     // `fuser` begins each session with the kernel's first request, which the main process has answered already.
     let (others, socket) = UnixDatagram::pair()?;
     let mut init = [0; 26];
@@ -110,10 +112,13 @@ pub fn serve(served: impl Filesystem, handles: Handles, runtime: &Handle, count:
     (init[10], init[11]) = (7, 31);
     others.send(init.map(u32::to_ne_bytes).as_flattened())?;
     let session = Session::from_fd(served, socket.into(), SessionACL::All, Config::default())?;
-    let mut answer = vec![0; MESSAGE_BYTES_MAX];
+    let mut answer = vec![0; SLOT_BYTES];
     others.recv(&mut answer)?;
-    let channel = Channel::new()?;
-    let loops = Arc::new(Loops { channel, others, handles, backlog: Notify::new() });
+    let (messages, mut left) = Messages::open(messages)?;
+    let channel = Channel::new(messages)?;
+    left.retain(|message| channel.is_unanswered(message));
+    let loops =
+        Arc::new(Loops { channel, others, passed_on: Mutex::default(), handles, backlog: Notify::new() });
     let (ended, end) = mpsc::channel();
     let start = |work: Box<dyn FnOnce() -> io::Result<()> + Send>| {
         let ended = ended.clone();
@@ -125,10 +130,10 @@ pub fn serve(served: impl Filesystem, handles: Handles, runtime: &Handle, count:
         loop {
             match relay.others.recv(&mut answer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                length => relay.channel.send(&[IoSlice::new(&answer[..length?])]),
+                length => relay.pass_back(&answer[..length?]),
             }
         }
     }))?;
-    runtime.spawn(async move { ended.send(loops.run(count).await) });
+    runtime.spawn(async move { ended.send(loops.run(count, left).await) });
     end.recv().map_err(io::Error::other)?
 }

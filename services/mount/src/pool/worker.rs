@@ -3,6 +3,7 @@
 //! Its standard input is its channel (`mount`). After an upgrade, the main process of the earlier release starts it,
 //! so its arguments must not change.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,7 @@ use xsan_common::{host, logging};
 use super::Failure;
 use super::fs::LibvirtPools;
 use super::handles::Handles;
+use super::messages;
 use super::mount::{self, Mount};
 use super::names::Names;
 use super::records::{self, Records};
@@ -33,6 +35,8 @@ const THREADS_MAX: usize = 16;
 
 /// Set for a worker that must end once no file is open. A running one gets SIGUSR1 instead.
 const STOPS_VARIABLE: &str = "XSAN_POOL_STOPS";
+/// The inherited descriptor of `messages`. An argument would stop the worker of an earlier release.
+const MESSAGES_VARIABLE: &str = "XSAN_POOL_MESSAGES";
 const STOP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs this process as the worker, until the directory is unmounted or the main process stops.
@@ -71,7 +75,12 @@ pub fn run(config: &NodeConfig, server: u64, records: RawFd) -> Result<(), Failu
         }
     });
     let served = LibvirtPools::new(names, handles.clone(), runtime.handle().clone());
-    Ok(mount::serve(served, handles, runtime.handle(), threads)?)
+    let messages = match std::env::var(MESSAGES_VARIABLE) {
+        Ok(number) => File::options().read(true).write(true).open(format!("/proc/self/fd/{number}"))?,
+        // The main process of 0.5.0 has none.
+        Err(_) => messages::create_file()?.into(),
+    };
+    Ok(mount::serve(served, handles, messages, runtime.handle(), threads)?)
 }
 
 /// Starts one worker after another. Only the main thread may use it, see [`child::kill_with_parent`].
@@ -81,6 +90,7 @@ pub struct Supervisor {
     data_dir: PathBuf,
     server: u64,
     records: OwnedFd,
+    messages: OwnedFd,
     hangup: Signal,
     replace: Signal,
 }
@@ -92,6 +102,7 @@ impl Supervisor {
             data_dir: data_dir.to_owned(),
             server,
             records: records::create_file()?,
+            messages: messages::create_file()?,
             hangup: signal(SignalKind::hangup())?,
             replace: signal(SignalKind::user_defined2())?,
         })
@@ -124,7 +135,7 @@ impl Supervisor {
         mount: &Mount,
         stops: &mut watch::Receiver<bool>,
     ) -> io::Result<Option<ExitStatus>> {
-        let (channel, records) = (mount.open_channel()?, self.records.as_raw_fd());
+        let (records, messages) = (self.records.as_raw_fd(), self.messages.as_raw_fd());
         // A package may have taken the place of an installation by hand.
         let program = Some(self.program.clone())
             .filter(|path| path.exists())
@@ -133,10 +144,10 @@ impl Supervisor {
         if *stops.borrow_and_update() {
             command.env(STOPS_VARIABLE, "1");
         }
-        command.arg("--data-dir").arg(&self.data_dir).stdin(channel.try_clone()?).kill_on_drop(true);
+        command.arg("--data-dir").arg(&self.data_dir).stdin(mount.channel()?).kill_on_drop(true);
         command.args([format!("--worker-of={}", self.server), format!("--records={records}")]);
-        command.env_remove(notify::SOCKET_VARIABLE);
-        child::inherit(&mut command, vec![records]);
+        command.env_remove(notify::SOCKET_VARIABLE).env(MESSAGES_VARIABLE, messages.to_string());
+        child::inherit(&mut command, vec![records, messages]);
         child::kill_with_parent(&mut command);
         child::ignore_hangup_at_start(&mut command);
         let mut worker = command.spawn()?;
@@ -153,11 +164,7 @@ impl Supervisor {
                 }
             }
         };
-        if status.is_none_or(|status| !status.success())
-            && let Err(error) = mount::requeue(channel)
-        {
-            tracing::warn!(%error, "requests in progress fail; Linux 6.9 and later can repeat them");
-        }
+        mount.requeue();
         Ok(status)
     }
 }
