@@ -2,6 +2,7 @@
 //!
 //! Source: `include/uapi/linux/fuse.h` of Linux.
 
+use std::collections::HashSet;
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
 
@@ -130,7 +131,7 @@ pub fn data_of(message: &[u8]) -> &[u8] {
 
 pub struct Channel {
     file: AsyncFd<BorrowedFd<'static>>,
-    messages: &'static Messages,
+    messages: Messages,
 }
 
 /// Whether an error of the channel means that the directory is unmounted.
@@ -143,8 +144,20 @@ pub const fn descriptor() -> BorrowedFd<'static> {
     rustix::stdio::stdin()
 }
 
+/// Whether the kernel waits for the answer to a request that was read from the channel.
+///
+/// It accepts an answer to the interruption of exactly such a request. Without an error, that answer changes nothing.
+pub fn is_unanswered(unique: u64) -> bool {
+    let probe = AnswerHeader {
+        length: size_of::<AnswerHeader>() as u32,
+        error: 0,
+        unique: unique | FUSE_INT_REQ_BIT,
+    };
+    rustix::io::write(descriptor(), probe.as_bytes()).is_ok()
+}
+
 impl Channel {
-    pub fn new(messages: &'static Messages) -> io::Result<Self> {
+    pub fn new(messages: Messages) -> io::Result<Self> {
         let channel = descriptor();
         fcntl_setfl(channel, fcntl_getfl(channel)? | OFlags::NONBLOCK)?;
         // SAFETY: the descriptor is borrowed for the rest of the process.
@@ -159,15 +172,21 @@ impl Channel {
         }
     }
 
-    /// Whether the kernel waits for this channel's answer to a request that an earlier worker has received.
-    ///
-    /// It accepts an answer to the interruption of exactly such a request. Without an error, that answer changes nothing.
-    pub fn is_unanswered(&self, message: &[u8]) -> bool {
-        Header::read_from_prefix(message).is_ok_and(|(header, _)| {
-            let (length, unique) = (size_of::<AnswerHeader>() as u32, header.unique | FUSE_INT_REQ_BIT);
-            let probe = AnswerHeader { length, error: 0, unique };
-            header.awaits_answer() && rustix::io::write(self.file.get_ref(), probe.as_bytes()).is_ok()
-        })
+    /// Takes back the message of a request that has its answer, or needs none.
+    pub fn release(&self, message: Message) {
+        self.messages.release(message);
+    }
+
+    /// Returns one message for each unanswered request among those that earlier workers have left.
+    pub fn unanswered(&self, left: Vec<Message>) -> Vec<Message> {
+        let mut seen = HashSet::new();
+        let (unanswered, others) = left.into_iter().partition::<Vec<_>, _>(|message| {
+            Header::read_from_prefix(message).is_ok_and(|(header, _)| {
+                header.awaits_answer() && is_unanswered(header.unique) && seen.insert(header.unique)
+            })
+        });
+        others.into_iter().for_each(|message| self.release(message));
+        unanswered
     }
 
     /// Waits for a request that has come since the last call, or for the unmount.

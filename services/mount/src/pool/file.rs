@@ -45,7 +45,7 @@ const RANGE_MAX: u64 = 1 << 31;
 /// How long a request waits while another owner has the volume.
 const OWNER_WAIT: Duration = Duration::from_secs(20);
 /// Longest wait of a close for earlier requests. The locks of its file end only afterwards.
-const LAST_REPLY_WAIT: Duration = Duration::from_millis(200);
+const LAST_REPLY_WAIT: Duration = Duration::from_millis(50);
 /// Wait before the next attempt.
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -87,6 +87,15 @@ struct SharedVolume {
     searching: Mutex<()>,
     /// The paths in the header that was last reported. Held during a report, so that reports keep their order.
     reported_paths: Mutex<Option<BTreeSet<String>>>,
+}
+
+/// What a request to the node does, besides its reply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    None,
+    Change,
+    /// The node answers the kernel's request with this number. The file may be closed by the time that the reply is missed.
+    Answer(u64),
 }
 
 /// The reason why a volume is not open.
@@ -255,7 +264,7 @@ impl File {
 
     /// Waits until the caller may write.
     pub async fn ask_to_write(&self) -> Result<(), Errno> {
-        self.carry_out(true, |_| async { Ok(()) }).await
+        self.carry_out(Effect::Change, |_| async { Ok(()) }).await
     }
 
     /// Carries out a request that changes nothing.
@@ -263,13 +272,13 @@ impl File {
         &self,
         request: impl Fn(Disk) -> F,
     ) -> Result<T, Errno> {
-        self.carry_out(false, request).await
+        self.carry_out(Effect::None, request).await
     }
 
     /// Carries out a request, and repeats it while the node or the replicas do not answer.
     async fn carry_out<T, F: Future<Output = Result<T, DiskError>>>(
         &self,
-        is_change: bool,
+        effect: Effect,
         request: impl Fn(Disk) -> F,
     ) -> Result<T, Errno> {
         let started = Instant::now();
@@ -279,7 +288,7 @@ impl File {
             let (number, result) = match self.disk().await {
                 Ok(_) if self.is_lost() => return Err(libc::EIO),
                 Ok((number, disk)) => {
-                    if is_change {
+                    if effect == Effect::Change {
                         self.admit(Some(number)).await?;
                     }
                     (number, request(disk).await)
@@ -314,7 +323,8 @@ impl File {
             if !error.is_answer() {
                 self.volume.disk.discard(number).await;
             }
-            if signals::is_caller_killed() {
+            let is_answered = matches!(effect, Effect::Answer(unique) if !channel::is_unanswered(unique));
+            if is_answered || signals::is_caller_killed() {
                 return Err(libc::EINTR);
             }
             tokio::time::sleep(RETRY).await;
@@ -347,7 +357,7 @@ impl File {
                     None => Box::pin(disk.read(from, whole)).await.map(Some),
                 }
             };
-            match self.repeat(read).await {
+            match self.carry_out(unique.map_or(Effect::None, Effect::Answer), read).await {
                 // Another host may have ended its growth ahead.
                 Err(libc::EINVAL) => end = Box::pin(self.size_below(end)).await?,
                 data => break data?,
@@ -421,8 +431,9 @@ impl File {
                 if run.is_zero {
                     Box::pin(self.zero_sectors(at, at + bytes.len() as u64)).await?;
                 } else {
-                    let written =
-                        self.carry_out(true, |disk| async move { disk.write(at, bytes).await }).await;
+                    let written = self
+                        .carry_out(Effect::Change, |disk| async move { disk.write(at, bytes).await })
+                        .await;
                     self.holes().on_written(at..at + bytes.len() as u64);
                     written?;
                 }
@@ -465,7 +476,7 @@ impl File {
             let length = if whole_pages > 0 { whole_pages } else { (PAGE - in_page).min(end - at) } as u32;
             // The gateway writes a page that is zeroed in part. That would allocate a unit for a hole.
             if whole_pages > 0 || !self.is_hole(at, length).await? {
-                self.carry_out(true, |disk| async move { disk.zero(at, length).await }).await?;
+                self.carry_out(Effect::Change, |disk| async move { disk.zero(at, length).await }).await?;
             }
             at += u64::from(length);
         }

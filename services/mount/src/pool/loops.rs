@@ -68,6 +68,7 @@ impl Loops {
                         if let Some(known) = self.known_data(header, seek) =>
                     {
                         self.answer_seek(header, known);
+                        self.channel.release(message);
                         awake_until = Some(Instant::now() + SPIN);
                     }
                     // The runtime's budget would end a turn after a few requests.
@@ -119,21 +120,27 @@ impl Loops {
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
                 self.channel.answer(header.unique, Err(libc::ENOTTY));
                 self.passed_on().remove(&header.unique);
-                Ok(())
             }
-            result => result.map(drop),
+            result => drop(result?),
         }
+        self.release_if_last(message);
+        Ok(())
     }
 
     /// Gives the kernel an answer of `fuser`.
     pub fn pass_back(&self, answer: &[u8]) {
         self.channel.send(&[IoSlice::new(answer)]);
-        if let Ok((header, _)) = AnswerHeader::read_from_prefix(answer) {
-            self.passed_on().remove(&header.unique);
+        let header = AnswerHeader::read_from_prefix(answer).ok();
+        if let Some(message) = header.and_then(|(header, _)| self.passed_on().remove(&header.unique)) {
+            self.release_if_last(message);
         }
     }
 
-    /// It keeps the message until the answer.
+    /// The answer of `fuser` can come before the send to it has returned.
+    fn release_if_last(&self, message: Arc<Message>) {
+        Arc::into_inner(message).into_iter().for_each(|message| self.channel.release(message));
+    }
+
     async fn carry_out(&self, header: Header, request: Request, message: Message) {
         let answer = |result: Result<&[u8], Errno>| self.channel.answer(header.unique, result);
         match request {
@@ -161,6 +168,7 @@ impl Loops {
                 answer(Box::pin(self.allocate(header, range)).await.map(|()| &[][..]))
             }
         }
+        self.channel.release(message);
     }
 
     /// `None`: the node has answered the request.

@@ -3,27 +3,36 @@
 //! Before Linux 6.9, the kernel cannot send a request again. So the next worker finds the unanswered ones here.
 //! A worker of the next release does that after an upgrade: keep the size of a slot.
 //!
-//! Invariant: a slot keeps its request until that is answered. Afterwards it may still have it, so only the kernel knows which ones wait.
+//! Invariants
+//! - Some slot has each request until that is answered. A slot may have it longer, so only the kernel knows which requests wait.
+//! - The kernel writes only to slots whose pages are all mapped. A page fault of a killed worker would fail the request.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::{Ordering, compiler_fence};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap};
+use xsan_protocol::units::PAGE_SIZE;
 
 use crate::kernel::REQUEST_MAX;
 
 /// The kernel refuses a buffer without room for the longest write and its headers. Pages have up to 64 KiB.
 pub const SLOT_BYTES: usize = (1 << 20) + (64 << 10);
 const _: () = assert!(SLOT_BYTES > REQUEST_MAX as usize);
-/// So many slots keep all their pages. The others give back what is behind `KEPT_BYTES`.
-const WHOLE_SLOTS: usize = 32;
-const KEPT_BYTES: usize = 128 << 10;
+/// The file grows by so many slots, because a process may have only 65,530 mappings.
+const SLOTS_PER_MAPPING: usize = 64;
+/// So many free slots keep all their pages.
+const WHOLE_SLOTS_MAX: usize = 32;
+/// A request of up to this length moves to a sparse slot, so that it takes only its own memory.
+const MOVED_BYTES_MAX: usize = (128 << 10) + PAGE_SIZE;
+/// The place of `unique` in `fuse_in_header`.
+const NUMBER: Range<usize> = 8..16;
+
+type Slot = &'static mut [u8];
 
 /// Creates the file for the requests of one mount.
 pub fn create_file() -> io::Result<OwnedFd> {
@@ -32,63 +41,118 @@ pub fn create_file() -> io::Result<OwnedFd> {
 
 pub struct Messages {
     file: File,
-    slots: Mutex<Slots>,
+    free: Mutex<Free>,
 }
 
 #[derive(Default)]
-struct Slots {
-    count: usize,
-    /// The lowest slot is used first, so that few pages are ever touched.
-    free: BinaryHeap<(Reverse<usize>, &'static mut [u8])>,
+struct Free {
+    mapped_bytes: u64,
+    whole: Vec<Slot>,
+    sparse: Vec<Slot>,
 }
 
-/// One request of the kernel. Its slot is free again when this is dropped.
+/// The pages that a slot has.
+#[derive(Clone, Copy)]
+enum Pages {
+    All,
+    Few,
+    /// An earlier worker has used the slot.
+    Unknown,
+}
+
+/// One request of the kernel. Without [`Messages::release`], its slot keeps it for the next worker.
 pub struct Message {
-    messages: &'static Messages,
-    index: usize,
-    slot: &'static mut [u8],
+    slot: Slot,
+    pages: Pages,
     length: usize,
 }
 
 impl Messages {
-    /// Takes a result of [`create_file`] for the rest of the process. Also returns the last request of each slot.
-    pub fn open(file: File) -> io::Result<(&'static Self, Vec<Message>)> {
-        let count = file.metadata()?.len() as usize / SLOT_BYTES;
-        let messages: &'static Self = Box::leak(Box::new(Self { file, slots: Mutex::default() }));
-        // Each request begins with its length.
-        let length =
-            |slot: &mut [u8]| Ok(slot.first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes)) as usize);
-        Ok((messages, (0..count).map(|_| messages.receive(length)).collect::<io::Result<_>>()?))
+    /// Maps a result of [`create_file`] for the rest of the process. Also returns the last request of each slot.
+    pub fn open(file: File) -> io::Result<(Self, Vec<Message>)> {
+        let (messages, mut free) = (Self { file, free: Mutex::default() }, Free::default());
+        while free.mapped_bytes < messages.file.metadata()?.len() {
+            messages.add_slots(&mut free)?;
+        }
+        let last = |slot: Slot| {
+            let length = u32::from_ne_bytes(*slot.first_chunk().expect("a request begins with its length"));
+            Message { slot, pages: Pages::Unknown, length: SLOT_BYTES.min(length as usize) }
+        };
+        let left = free.sparse.drain(..).map(last).collect();
+        *messages.free() = free;
+        Ok((messages, left))
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    fn free(&self) -> MutexGuard<'_, Free> {
+        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lets `read` fill a free slot. It returns the length of the request.
-    pub fn receive(&'static self, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<Message> {
-        let (Reverse(index), slot) = {
-            let mut slots = self.slots();
-            slots.free.pop().map_or_else(|| self.add_slot(&mut slots), Ok)?
-        };
-        let mut message = Message { messages: self, index, slot, length: 0 };
-        message.length = read(message.slot)?.min(SLOT_BYTES);
-        Ok(message)
+    pub fn receive(&self, read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> io::Result<Message> {
+        let whole = self.free().whole.pop();
+        let slot = whole.map_or_else(|| self.make_whole(), Ok)?;
+        let (result, mut message) = (read(slot), Message { slot, pages: Pages::All, length: 0 });
+        match result {
+            Ok(length) => message.length = length,
+            Err(error) => {
+                self.release(message);
+                return Err(error);
+            }
+        }
+        if !(NUMBER.end..=MOVED_BYTES_MAX).contains(&message.length) {
+            return Ok(message);
+        }
+        let moved = Message { slot: self.take_sparse()?, pages: Pages::Few, length: message.length };
+        // The number comes last, so that the next worker takes no half copy for this request.
+        moved.slot[..NUMBER.start].copy_from_slice(&message[..NUMBER.start]);
+        moved.slot[NUMBER.end..message.length].copy_from_slice(&message[NUMBER.end..]);
+        compiler_fence(Ordering::SeqCst);
+        moved.slot[NUMBER].copy_from_slice(&message[NUMBER]);
+        self.release(message);
+        Ok(moved)
     }
 
-    fn add_slot(&self, slots: &mut Slots) -> io::Result<(Reverse<usize>, &'static mut [u8])> {
-        let (index, offset) = (slots.count, (slots.count * SLOT_BYTES) as u64);
-        if self.file.metadata()?.len() <= offset {
-            self.file.set_len(offset + SLOT_BYTES as u64)?;
+    /// Frees the slot of a request that needs no answer any more.
+    pub fn release(&self, Message { slot, pages, .. }: Message) {
+        let mut free = self.free();
+        match pages {
+            Pages::Few => free.sparse.push(slot),
+            Pages::All if free.whole.len() < WHOLE_SLOTS_MAX => free.whole.push(slot),
+            Pages::All | Pages::Unknown => {
+                drop(free);
+                // SAFETY: the range is this slot, and reads as zeroes afterwards. After an error it only stays allocated.
+                let _ = unsafe { madvise(slot.as_mut_ptr().cast(), SLOT_BYTES, Advice::LinuxRemove) };
+                self.free().sparse.push(slot);
+            }
         }
-        let access = ProtFlags::READ | ProtFlags::WRITE;
+    }
+
+    fn make_whole(&self) -> io::Result<Slot> {
+        let slot = self.take_sparse()?;
+        slot.iter_mut().step_by(PAGE_SIZE).for_each(|byte| *byte = 0);
+        Ok(slot)
+    }
+
+    fn take_sparse(&self) -> io::Result<Slot> {
+        let mut free = self.free();
+        if free.sparse.is_empty() {
+            self.file.set_len(free.mapped_bytes + (SLOTS_PER_MAPPING * SLOT_BYTES) as u64)?;
+            self.add_slots(&mut free)?;
+        }
+        Ok(free.sparse.pop().expect("a mapping has slots"))
+    }
+
+    fn add_slots(&self, free: &mut Free) -> io::Result<()> {
+        let (bytes, access) = (SLOTS_PER_MAPPING * SLOT_BYTES, ProtFlags::READ | ProtFlags::WRITE);
         // SAFETY: the range is in the file, which never shrinks. It is mapped once and for ever, and one worker runs at a time.
-        let slot = unsafe {
-            let start = mmap(std::ptr::null_mut(), SLOT_BYTES, access, MapFlags::SHARED, &self.file, offset)?;
-            std::slice::from_raw_parts_mut(start.cast(), SLOT_BYTES)
+        let slots: Slot = unsafe {
+            let start =
+                mmap(std::ptr::null_mut(), bytes, access, MapFlags::SHARED, &self.file, free.mapped_bytes)?;
+            std::slice::from_raw_parts_mut(start.cast(), bytes)
         };
-        slots.count += 1;
-        Ok((Reverse(index), slot))
+        free.sparse.extend(slots.chunks_mut(SLOT_BYTES));
+        free.mapped_bytes += bytes as u64;
+        Ok(())
     }
 }
 
@@ -100,50 +164,50 @@ impl Deref for Message {
     }
 }
 
-impl Drop for Message {
-    fn drop(&mut self) {
-        let slot = std::mem::take(&mut self.slot);
-        if self.index >= WHOLE_SLOTS && self.length > KEPT_BYTES {
-            let rest = &mut slot[KEPT_BYTES..];
-            // SAFETY: the range belongs to this slot, and reads as zeroes afterwards. After an error it only stays allocated.
-            let _ = unsafe { madvise(rest.as_mut_ptr().cast(), rest.len(), Advice::LinuxRemove) };
-        }
-        self.messages.slots().free.push((Reverse(self.index), slot));
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
 
-    fn request(messages: &'static Messages, length: usize, byte: u8) -> Message {
+    fn request(length: usize, number: u8) -> Vec<u8> {
+        [&(length as u32).to_ne_bytes()[..], &vec![number; length - 4]].concat()
+    }
+
+    fn receive(messages: &Messages, bytes: &[u8]) -> Message {
         let read = |slot: &mut [u8]| {
-            slot[..length].fill(byte);
-            slot[..4].copy_from_slice(&(length as u32).to_ne_bytes());
-            Ok(length)
+            slot[..bytes.len()].copy_from_slice(bytes);
+            Ok(bytes.len())
         };
         messages.receive(read).unwrap()
     }
 
+    /// A worker that ends with an error drops its requests.
     #[test]
-    fn the_next_worker_finds_each_request_that_was_kept() {
+    fn the_next_worker_finds_each_request_that_was_not_released() {
         let file = File::from(create_file().unwrap());
-        let (messages, none) = Messages::open(file.try_clone().unwrap()).unwrap();
-        let (answered, _kept) = (request(messages, 80, 1), request(messages, 1 << 20, 2));
-        drop(answered);
-        let _later = request(messages, 40, 3);
-        let found = Messages::open(file).unwrap().1;
-        let ends = Vec::from_iter(found.iter().map(|message| (message.len(), message[message.len() - 1])));
-        assert_eq!((none.len(), ends), (0, vec![(40, 3), (1 << 20, 2)]));
+        let (messages, _) = Messages::open(file.try_clone().unwrap()).unwrap();
+        let lengths = [80, 1 << 20, MOVED_BYTES_MAX].into_iter().cycle();
+        let kept = BTreeSet::from_iter(lengths.zip(1..100).map(|(length, number)| request(length, number)));
+        for bytes in &kept {
+            assert!(*receive(&messages, bytes) == **bytes);
+            messages.release(receive(&messages, &request(bytes.len(), 0)));
+        }
+        let found =
+            BTreeSet::from_iter(Messages::open(file).unwrap().1.iter().map(|message| message.to_vec()));
+        assert!(found.is_superset(&kept));
     }
 
     #[test]
-    fn a_burst_of_long_writes_gives_its_memory_back() {
+    fn short_requests_take_little_memory_and_long_ones_give_theirs_back() {
         let (messages, _) = Messages::open(create_file().unwrap().into()).unwrap();
-        drop(Vec::from_iter((0..2 * WHOLE_SLOTS).map(|_| request(messages, 1 << 20, 1))));
-        let bytes = messages.file.metadata().unwrap().blocks() as usize * 512;
-        assert!(bytes <= WHOLE_SLOTS * (SLOT_BYTES + KEPT_BYTES), "{bytes}");
+        let bytes = || messages.file.metadata().unwrap().blocks() as usize * 512;
+        let burst = |length| Vec::from_iter((0..64).map(|_| receive(&messages, &request(length, 1))));
+        let _waiting = burst(80);
+        assert!(bytes() <= SLOT_BYTES + 64 * (64 << 10), "{}", bytes());
+        let before = bytes();
+        burst(1 << 20).into_iter().for_each(|message| messages.release(message));
+        assert!(bytes() <= before + WHOLE_SLOTS_MAX * SLOT_BYTES, "{}", bytes());
     }
 }

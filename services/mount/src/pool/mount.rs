@@ -114,9 +114,9 @@ pub fn serve(
     let session = Session::from_fd(served, socket.into(), SessionACL::All, Config::default())?;
     let mut answer = vec![0; SLOT_BYTES];
     others.recv(&mut answer)?;
-    let (messages, mut left) = Messages::open(messages)?;
+    let (messages, left) = Messages::open(messages)?;
     let channel = Channel::new(messages)?;
-    left.retain(|message| channel.is_unanswered(message));
+    let left = channel.unanswered(left);
     let loops =
         Arc::new(Loops { channel, others, passed_on: Mutex::default(), handles, backlog: Notify::new() });
     let (ended, end) = mpsc::channel();
