@@ -19,8 +19,8 @@ const VMDK_TEXT: &[u8] = b"# Disk DescriptorFile";
 /// A path may lead into a mount that hangs.
 const PATH_WAIT: Duration = Duration::from_secs(20);
 
-/// The words for [`Need::DataFile`] in a point.
-pub const DATA_FILE: &str = "its data file";
+/// As many symbolic links as Linux follows in one path.
+const LINKS_MAX: usize = 40;
 /// QEMU puts the name of a backing file within this many bytes.
 pub const HEAD_BYTES: u64 = 4096;
 /// QEMU reads no header beyond this: the first cluster of qcow2, or the text of a VMDK.
@@ -43,7 +43,7 @@ impl Need {
     pub fn describe(&self) -> String {
         match self {
             Self::Backing(path) => format!("its backing file {}", path.escape_debug()),
-            Self::DataFile => DATA_FILE.to_owned(),
+            Self::DataFile => "its data file".to_owned(),
             Self::Unfollowed => "its backing file, which XSAN follows only for qcow2".to_owned(),
         }
     }
@@ -169,15 +169,18 @@ pub fn paths_to_record(start: &[u8]) -> BTreeSet<String> {
     paths
 }
 
+/// The other file that an image with these first bytes needs.
+pub fn need_in(head: &[u8]) -> Option<Need> {
+    if has_data_file(head) || head.starts_with(VMDK_TEXT) {
+        return Some(Need::DataFile);
+    }
+    let is_unfollowed = other_backing_of(head).is_some() || may_go_on(head);
+    backing_of(head).map(Need::Backing).or(is_unfollowed.then_some(Need::Unfollowed))
+}
+
 /// Reads the header of a volume.
 pub async fn need_of(disk: &impl Readable) -> Result<Option<Need>, VolumeError> {
-    let head = head_of(disk).await?;
-    if has_data_file(&head) || head.starts_with(VMDK_TEXT) {
-        return Ok(Some(Need::DataFile));
-    } else if other_backing_of(&head).is_some() {
-        return Ok(Some(Need::Unfollowed));
-    }
-    Ok(backing_of(&head).map(Need::Backing))
+    Ok(need_in(&head_of(disk).await?))
 }
 
 /// The name that the backing file of the volume `above` has, if it is in a pool.
@@ -196,13 +199,22 @@ pub async fn find_by_lasting_name(above: &str, path: &str) -> Option<String> {
     (spelled.ends_with(file) && (is_pool_of(&spelled) || is_pool_of(above.as_ref()))).then_some(found)
 }
 
+/// Whether a path in the header of `above` ends with the pool and the name of `base`.
+pub fn spells(above: &str, path: &str, base: &str) -> bool {
+    last_two_names(&Path::new(above).with_file_name(path)).is_some_and(|name| name == base)
+}
+
 /// The file of a pool that a path in the header of `above` leads to now, through any links and mounts. It blocks.
 pub fn pool_file(above: &str, path: &str) -> Option<String> {
     let whole = Path::new(above).parent()?.join(path);
     match whole.is_absolute().then(|| whole.canonicalize()) {
         Some(Ok(real)) => last_two_names(&path_in_fuse(&real)?),
-        // This host may have no mount of the pools.
-        _ => last_two_names(&whole),
+        // This host may have no mount of the pools, and those of a standby do not show its files.
+        Some(Err(_)) => {
+            let follow = |link: &PathBuf| Some(link.with_file_name(fs::read_link(link).ok()?));
+            last_two_names(&std::iter::successors(Some(whole), follow).take(LINKS_MAX).last()?)
+        }
+        None => last_two_names(&whole),
     }
 }
 

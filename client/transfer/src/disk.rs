@@ -9,7 +9,8 @@
 //! - A guest can write any header to a raw disk. So only a known overlay leads into another pool.
 
 use xsan_client::overlay::{
-    HEAD_BYTES, Need, NoRoom, find_by_lasting_name, find_in_pools, may_be_image, need_of, rebased,
+    HEAD_BYTES, Need, NoRoom, find_by_lasting_name, find_in_pools, head_of, may_be_image, need_in, need_of,
+    path_in, paths_in_header, rebased,
 };
 use xsan_client::{ChangedExtents, ControlClient, OpenVolume, once_closed};
 use xsan_protocol::error::Code;
@@ -284,28 +285,44 @@ async fn put_on(client: &ControlClient, origin: &str, name: &str, base: &str) ->
     rewritten
 }
 
-/// Lets the copy of the overlay `origin` in a rehearsal build on the copy of its backing file, which has this `path`.
+/// Lets the copy of an image in a rehearsal use only the other `copies`, and no file that the mirror changes.
 ///
-/// It changes no copy that is in use, or whose header has changed since. So it can be repeated.
-pub async fn rehearse_on_copy(
+/// The header of each copy decides, because an older point can have other files than the newest.
+/// It changes no copy that is in use. So it can be repeated.
+pub async fn rehearse_on_copies(
     client: &ControlClient,
-    (origin, path): (&str, &str),
-    members: &[&str],
+    monitor: &Monitor,
+    copy: &str,
+    copies: &[&str],
 ) -> Result<(), TransferError> {
-    let copy_of = |file: &str| members.contains(&file).then(|| file.replacen('/', "-test/", 1));
-    let base = find_in_pools(origin, path).await.and_then(|base| copy_of(&base));
-    // A name without a directory leads into the pool of the copy.
-    let Some((copy, base)) = copy_of(origin).zip(base).filter(|_| path.contains('/')) else { return Ok(()) };
-    let disk = match OpenVolume::open(client, &copy).await {
-        // An older point may lack the member.
-        Err(error) if [Code::VolumeAttached, Code::VolumeNotFound].contains(&error.code()) => return Ok(()),
+    if !may_be_image(copy) {
+        return Ok(());
+    }
+    let disk = match OpenVolume::open(client, copy).await {
+        Err(error) if error.code() == Code::VolumeAttached => return Ok(()),
         opened => opened?,
     };
-    let need = need_of(&disk).await;
+    let head = head_of(&disk).await;
     disk.close().await;
-    if need? == Some(Need::Backing(path.to_owned())) {
-        put_on(client, origin, &copy, &base).await
-    } else {
-        Ok(())
+    let head = head?;
+    let need = need_in(&head);
+    for path in paths_in_header(&head) {
+        let file = find_in_pools(copy, &path).await.unwrap_or_default();
+        if copies.contains(&file.as_str()) {
+            continue;
+        }
+        let base = file.replacen('/', "-test/", 1);
+        let is_backing = matches!(&need, Some(Need::Backing(name)) if path_in(name) == path);
+        let path = path.escape_debug();
+        if is_backing && copies.contains(&base.as_str()) {
+            put_on(client, copy, copy, &base).await?;
+        } else if copies.contains(&base.as_str()) || need == Some(Need::DataFile) {
+            once_closed(|| client.delete_volume(copy)).await.about("volume", copy)?;
+            monitor.warn(format_args!("the rehearsal lacks {copy}, which would use the original of {path}"));
+            break;
+        } else {
+            monitor.warn(format_args!("{copy} builds on {path}, which is no copy of this rehearsal"));
+        }
     }
+    Ok(())
 }

@@ -19,7 +19,7 @@ use xsan_protocol::proto::{
     CreateMirrorRequest, GetMirrorGuestRequest, MirrorSelection, MirrorSettingsChange, MirrorStatus,
     NamePatterns, StoreKind,
 };
-use xsan_transfer::disk::rehearse_on_copy;
+use xsan_transfer::disk::rehearse_on_copies;
 
 use super::change::{compare, compare_given};
 use super::progress::Progress;
@@ -491,13 +491,9 @@ async fn rehearse(
     point: Option<String>,
 ) -> Result<MirrorStatus, Failure> {
     let status = change(client, name, Change::Rehearse(point.unwrap_or_default())).await?;
-    let view = MirrorView::of(&status);
-    let members = view.members.iter().filter(|member| !member.has_left);
-    let names = Vec::from_iter(members.clone().map(|member| member.name));
-    for member in members {
-        if let Some(path) = member.backing_path {
-            rehearse_on_copy(client, (member.name, path), &names).await?;
-        }
+    let copies = Vec::from_iter(status.rehearsal.iter().filter_map(|copy| copy.strip_prefix("volume ")));
+    for copy in &copies {
+        rehearse_on_copies(client, &super::transfer::monitor(), copy, &copies).await?;
     }
     Ok(status)
 }

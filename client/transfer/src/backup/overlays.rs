@@ -5,7 +5,7 @@
 //! - A copy shares no backing file with the original, whose next commit would change it.
 //! - A backing file is restored before its overlay. A repetition chooses the same names, and keeps finished files.
 
-use xsan_client::overlay::{DATA_FILE, HEAD_BYTES, backing_of, has_data_file};
+use xsan_client::overlay::{HEAD_BYTES, Need, backing_of, find_in_pools, need_in, spells};
 use xsan_client::{Change, ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::proto::HoldMode;
@@ -59,6 +59,12 @@ fn saved_head(repository: &Repository, chain: &[Point]) -> Result<Vec<u8>, Trans
     Ok(head)
 }
 
+/// Whether the header of the overlay `above` names the file `base` itself. A symbolic link may lead elsewhere than at the backup.
+async fn leads_to(above: &str, head: &[u8], base: &str) -> bool {
+    let Some(path) = backing_of(head).filter(|path| spells(above, path, base)) else { return false };
+    find_in_pools(above, &path).await.is_some_and(|found| found == base)
+}
+
 fn last(chain: &[Point]) -> &Point {
     chain.last().expect("a chain has its point")
 }
@@ -89,6 +95,9 @@ impl Planner<'_> {
         let mut below: Option<(String, bool)> = None;
         for (depth, (chain, head)) in files.into_iter().enumerate().rev() {
             let saved = last(&chain).volume.clone();
+            if let Some((base, is_kept @ true)) = &mut below {
+                *is_kept = leads_to(&saved, &head, base).await;
+            }
             let may_keep_name = name == top.volume && below.as_ref().is_none_or(|(_, is_kept)| *is_kept);
             let names = match depth {
                 0 => vec![name.to_owned()],
@@ -141,10 +150,7 @@ impl Planner<'_> {
                 } else {
                     Vec::new()
                 };
-                let need = match backing_of(&head) {
-                    Some(path) => Some(format!("its backing file {}", path.escape_debug())),
-                    None => has_data_file(&head).then(|| DATA_FILE.to_owned()),
-                };
+                let need = need_in(&head).as_ref().map(Need::describe);
                 files.push((chain, head));
                 let is_new = |base: &&String| files.iter().all(|(chain, _)| last(chain).volume != **base);
                 let Some(base) = point.backing.as_ref().filter(is_new) else {

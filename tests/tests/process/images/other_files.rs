@@ -33,6 +33,26 @@ fn exports_and_backups_follow_a_link_and_a_rollback_knows_each_extent() -> anyho
     shell(&cluster, "xsan-cli backup restore images/top --name images/copy -r backups").succeeded()?;
     assert!(export("copy")? == saved, "the restored disk has later data");
 
+    // Regression: under its old name, the overlay built on the later target of the link.
+    std::os::unix::fs::symlink(file("copy.backing-1"), &link)?;
+    fs::remove_file(file("top"))?;
+    fs::remove_file(file("base"))?;
+    run_tool("qemu-io", ["-f", "raw", "-c", "write -P 4 0 2M", &link])?;
+    shell(&cluster, "xsan-cli backup restore images/top -r backups").succeeded()?;
+    assert!(export("top")? == saved, "the disk builds on another file");
+
+    // Regression: the restored descriptor of a VMDK named the live extents.
+    run_tool(
+        "qemu-img",
+        ["create", "-f", "vmdk", "-o", "subformat=twoGbMaxExtentSparse", &file("a.vmdk"), "1M"],
+    )?;
+    let restore = "xsan-cli backup create images/a.vmdk -r backups || xsan-cli backup restore images/a.vmdk --name images/b.vmdk -r backups";
+    let refusal = shell(&cluster, restore);
+    assert!(
+        refusal.exit_code == Some(1) && refusal.stderr.contains("the backup lacks its data file"),
+        "{refusal:?}"
+    );
+
     // Regression: only the extents in the first 4 KiB of a VMDK were known.
     let extents = (1..=200).map(|number| format!("RW 4194304 SPARSE \"long-s{number:03}.vmdk\"\n"));
     let text = format!("# Disk DescriptorFile\nversion=1\n{}", String::from_iter(extents));

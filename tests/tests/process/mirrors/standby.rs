@@ -111,6 +111,23 @@ fn an_overlay_without_its_backing_file_is_reported() {
         let head = String::from_utf8_lossy(&b.content(0, "vms-test/linked", PAGE).unwrap()).into_owned();
         assert!(head.contains("../tpl-test/gold") && !head.contains("pools/tpl"), "{head:?}");
     }
+    // Regression: so did the copy of an overlay on a link, and in an older point that of an overlay whose base was renamed since.
+    let link = a.directory().join("link");
+    std::os::unix::fs::symlink("/run/xsan/pools/tpl/gold", &link).unwrap();
+    create_overlay(a, "vms/on-link", &link.display().to_string());
+    sites.sync(0, "all").unwrap();
+    b.wait_finding("COPY_INCOMPLETE", "all", false).unwrap();
+    let older = b.cli_json(&["mirror", "status", "all"]).unwrap()["points"].take();
+    let older = older.as_array().unwrap().iter().map(|point| point["name"].as_str().unwrap()).max().unwrap();
+    in_the_end(a, "volume rename tpl/gold tpl/silver");
+    sites.sync(0, "all").unwrap();
+    ok(b, "mirror test all --end");
+    ok(b, &format!("mirror test all --point {older}"));
+    for copy in ["vms-test/linked", "vms-test/on-link"] {
+        let head = String::from_utf8_lossy(&b.content(0, copy, PAGE).unwrap()).into_owned();
+        assert!(head.contains("../tpl-test/gold"), "{head:?}");
+    }
+    in_the_end(a, "volume rename tpl/silver tpl/gold");
     // The standby keeps the file, but a failover would take it out of its pool.
     in_the_end(a, "mirror remove all --pool tpl");
     sites.sync(0, "all").unwrap();

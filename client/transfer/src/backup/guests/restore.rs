@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use xsan_client::overlay::{DATA_FILE, NoRoom, rebased};
+use xsan_client::overlay::{Need, NoRoom, rebased, spells};
 use xsan_client::{ControlClient, OpenVolume};
 use xsan_protocol::error::Code;
 use xsan_protocol::feature::FeatureLevel;
@@ -287,9 +287,12 @@ impl Restore<'_> {
         let (mut steps, is_copy) = (Vec::<Step>::new(), old != new);
         for (image, chain) in self.chains().await? {
             let point = chain.last().expect("a chain has its point");
-            if is_copy && image.is_written && point.missing.as_deref() == Some(DATA_FILE) {
-                let problem =
-                    format!("a copy would write to the data file of {}; leave out --name", image.volume);
+            let lacks = |need: Need| point.missing == Some(need.describe());
+            if image.is_written && lacks(Need::DataFile) || is_copy && lacks(Need::Unfollowed) {
+                let problem = format!(
+                    "{} would use the present content of its other files; restore its volumes one by one, with --alone",
+                    image.volume
+                );
                 return Err(refusal(Code::Unsupported, self.name, problem));
             }
             let base = steps.iter().find(|step| point.backing.as_ref() == Some(&step.image.saved_as));
@@ -330,10 +333,7 @@ impl Restore<'_> {
     ) -> Result<Option<Vec<u8>>, TransferError> {
         let path = |old: &str| match split(base) {
             (pool, file) if !old.starts_with('/') && pool == split(&image.volume).0 => {
-                match old.rsplit('/').next() {
-                    Some(old_file) if old_file == file => old.to_owned(),
-                    _ => format!("./{file}"),
-                }
+                if spells(&image.volume, old, base) { old.to_owned() } else { format!("./{file}") }
             }
             _ => path_of(base).unwrap_or_default(),
         };
