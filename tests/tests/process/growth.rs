@@ -47,9 +47,11 @@ impl Qemu {
 
     pub fn boot(path: &Path) -> Result<Self> {
         let (image, mut command) = (std::env::var("XSAN_GUEST")?, Command::new("qemu-system-x86_64"));
-        command.args("-accel tcg -m 256 -display none -monitor none -nodefaults -serial stdio".split(' '));
+        command.args(
+            "-accel tcg -m 384 -no-reboot -display none -monitor none -nodefaults -serial stdio".split(' '),
+        );
         command.args(["-kernel", &format!("{image}/vmlinuz"), "-initrd", &format!("{image}/initrd")]);
-        command.args(["-append", "console=ttyS0 loglevel=1", "-drive"]);
+        command.args(["-append", "console=ttyS0 loglevel=1 panic=-1", "-drive"]);
         command.arg(format!("if=virtio,format=qcow2,cache=none,aio=native,file={}", path.display()));
         let mut qemu =
             Self::start(command, |number| format!("put {number} && echo wrote 4096/4096; echo\n"))?;
