@@ -38,7 +38,7 @@ fn the_old_handshake_works_with_and_without_zeroes() {
 fn a_client_on_tcp_gets_no_window() {
     let server = Server::start();
     let mut raw = Raw::greet(&server, BOTH);
-    assert_eq!(raw.option(option::WINDOW, &[])[0].0, reply::ERR_UNSUP);
+    assert_eq!(raw.option(option::POOL, &[])[0].0, reply::ERR_UNSUP);
     raw.go("disk");
     assert_eq!(raw.done(command::READ, flag::IN_WINDOW, 0, 512), INVAL);
     assert_eq!(raw.write(0, &[7; 512]), 0);
