@@ -89,7 +89,7 @@ struct SharedVolume {
     reported_paths: Mutex<Option<BTreeSet<String>>>,
 }
 
-/// What a request to the node does, besides its reply.
+/// The effect of a request to the node, besides its reply.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Effect {
     None,
