@@ -128,6 +128,18 @@ fn an_overlay_without_its_backing_file_is_reported() {
         assert!(head.contains("../tpl-test/gold"), "{head:?}");
     }
     in_the_end(a, "volume rename tpl/silver tpl/gold");
+    // The copy of an image with a data file would write to the original of that file.
+    let mut text = b"# Disk DescriptorFile\nRW 8192 FLAT \"/run/xsan/pools/tpl/gold\" 0\n".to_vec();
+    text.resize(PAGE, 0);
+    a.create_volume("vms/flat.vmdk", "1MiB", 1).unwrap();
+    a.connect(0, "vms/flat.vmdk").unwrap().write(0, &text).unwrap();
+    sites.sync(0, "all").unwrap();
+    ok(b, "mirror test all --end");
+    let rehearsal = b.cli(&["mirror", "test", "all"]).unwrap();
+    assert!(rehearsal.stderr.contains("the rehearsal lacks vms-test/flat.vmdk"), "{rehearsal:?}");
+    assert!(!ok(b, "volume list").contains("vms-test/flat.vmdk"));
+    ok(b, "mirror test all --end");
+    in_the_end(a, "volume delete vms/flat.vmdk --yes");
     // The standby keeps the file, but a failover would take it out of its pool.
     in_the_end(a, "mirror remove all --pool tpl");
     sites.sync(0, "all").unwrap();
